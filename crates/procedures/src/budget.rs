@@ -19,6 +19,9 @@ const FREE_SHARE: u32 = 10;
 /// A call is killed once this many times its CPU limit has elapsed, however little CPU time it has used.
 const WALL_FACTOR: u32 = 10;
 
+/// No call is killed for its elapsed time before this. How long a busy machine keeps a thread waiting does not depend on the call's limit.
+const WALL_MIN: Duration = Duration::from_secs(1);
+
 /// The value of `cpu_started_ns` until the CPU clock is first read.
 const UNREAD: u64 = u64::MAX;
 
@@ -60,7 +63,7 @@ impl CpuBudget {
     /// much elapsed time.
     pub(crate) fn start(&self, limit: Duration, patience: Option<Duration>) {
         let now = self.now_ns();
-        let wall = limit.saturating_mul(WALL_FACTOR).min(patience.unwrap_or(Duration::MAX));
+        let wall = limit.saturating_mul(WALL_FACTOR).max(WALL_MIN).min(patience.unwrap_or(Duration::MAX));
         self.started_ns.store(now, Relaxed);
         self.check_at_ns.store(now.saturating_add(nanoseconds(wall.min(limit / FREE_SHARE))), Relaxed);
         self.wall_end_ns.store(now.saturating_add(nanoseconds(wall)), Relaxed);
@@ -187,5 +190,15 @@ mod tests {
             std::thread::sleep(limit / 10);
         }
         assert!(start.elapsed() >= limit * WALL_FACTOR);
+    }
+
+    #[test]
+    fn a_call_with_a_low_limit_survives_a_busy_machine() {
+        let budget = CpuBudget::new(Arc::default());
+        let limit = Duration::from_millis(10);
+        let start = Instant::now();
+        budget.start(limit, None);
+        std::thread::sleep(limit * WALL_FACTOR);
+        assert!(!budget.is_exhausted() || start.elapsed() >= WALL_MIN);
     }
 }

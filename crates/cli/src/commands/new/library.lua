@@ -7,7 +7,6 @@
 ---@key counter
 ---@param amount integer
 ---@return integer
----@limit cpu_ms 10
 function add(counter, amount)
     if amount < 1 then
         error("INVALID_ARGUMENT", "the amount must be at least 1, not " .. amount, "AMOUNT_TOO_SMALL")
