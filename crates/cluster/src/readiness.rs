@@ -13,19 +13,16 @@ use crate::upkeep::placement::{DATA_VOTERS_MAX, voters_max};
 /// How long a node that has lost its data waits for further replicas after it has rejoined the cluster.
 const REPLICAS_BEGIN_WITHIN: Duration = Duration::from_secs(15);
 
-/// How long the disk may take for a write.
-const DISK_SILENCE_MAX: Duration = Duration::from_secs(3);
-
 impl ClusterNode {
     /// Returns `None` if the node is ready: it belongs to a cluster, and none of its replicas is lost or without a leader. Otherwise
     /// returns the reason as readable text.
     pub fn not_ready(&self) -> Option<String> {
-        if let Some(why) = self.replication.outdated() {
+        if let Some(why) = self.replication.outdated().or_else(|| self.failed()) {
             return Some(why);
         }
-        let waits_for = self.replication.waits_for_disk();
-        if waits_for > DISK_SILENCE_MAX {
-            return Some(format!("the disk with the log has not responded for {} s", waits_for.as_secs()));
+        let disk = self.replication.disk();
+        if disk.hangs() {
+            return Some(format!("the disk with the log has not responded for {} s", disk.wait.as_secs()));
         }
         let shards = self.replication.shards();
         if self.membership.get().is_none() || !shards.contains_key(&CATALOG_SHARD) {

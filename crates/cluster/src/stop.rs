@@ -35,6 +35,10 @@ impl ClusterNode {
         if self.turns_away.load(Ordering::Relaxed) {
             return Err(Failure::new(Reason::ShuttingDown, format!("the node is stopping; {}", failure.message)));
         }
+        // The replicas of a node whose log has failed never learn of a new leader.
+        if failure.reason == Reason::NoLeader && self.replication.disk().has_failed {
+            return Err(Failure { message: format!("the node's disk has failed; {}", failure.message), ..failure });
+        }
         if self.awaits_leader(shard_id) { Ok(()) } else { Err(failure) }
     }
 

@@ -283,8 +283,10 @@ impl Runtime {
         let memory_bytes = machine.taken_bytes();
         (self.cpu, self.memory_bytes) = (cpu, memory_bytes);
         let was_killed = self.control.killed().load(Ordering::Relaxed);
-        // If a call was stopped because other tasks are waiting, it will run again and log the same lines, so do not write them now.
-        if invocation.patience.is_none() || was_killed || !budget.is_exhausted() {
+        // If a call was stopped because other tasks must not wait for it or for the disk, it will run again and log the same lines, so do
+        // not write them now.
+        let needs_disk = access.fault.as_ref().is_some_and(|fault| fault.reason == Reason::Internal);
+        if invocation.patience.is_none() || was_killed || !(budget.is_exhausted() || needs_disk) {
             access.log.release();
         }
         if budget.is_exhausted() {

@@ -8,7 +8,7 @@
 //! the next comparison. A node without peers has to trust its system clock.
 //!
 //! After a restart, a node may know only one other clock. If the two differ, one of them is wrong. A clock that is behind the time of a
-//! committed change is wrong for certain. Otherwise, the earlier one counts, so that no older value expires too early. If this clock is the
+//! committed change counts as wrong. Otherwise, the earlier one counts, so that no older value expires too early. If this clock is the
 //! wrong one, values that are stored in the meantime expire too early once it has been corrected.
 
 use std::collections::BTreeMap;
@@ -30,6 +30,8 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 const FRESH_MAX: Duration = Duration::from_secs(5);
 /// A reading that took longer than this is too inaccurate to use.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
+/// The same for the first reading of a node's clock. A rough reading is better than none: this node's clock may be wrong by days.
+const FIRST_ROUND_TRIP_MAX: Duration = crate::link::CONNECT_TIMEOUT;
 /// How often to log that the system clock is wrong.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -112,8 +114,10 @@ impl NodeClock {
     /// Stores what another node's clock showed, and corrects this node's clock. `round_trip` is the time between the question and its
     /// answer.
     pub(crate) fn compare_with(&self, node_id: u64, unix_ms: u64, round_trip: Duration) {
+        let is_known = self.peers.lock().contains_key(&node_id);
+        let round_trip_max = if is_known { ROUND_TRIP_MAX } else { FIRST_ROUND_TRIP_MAX };
         // Nodes that run an earlier version do not send their time.
-        if unix_ms == 0 || round_trip > ROUND_TRIP_MAX {
+        if unix_ms == 0 || round_trip > round_trip_max {
             return;
         }
         let unix_ms = unix_ms.saturating_add(round_trip.as_millis() as u64 / 2);
@@ -327,11 +331,20 @@ mod tests {
     async fn a_node_without_peers_trusts_its_system_and_inexact_readings_do_not_count() {
         let (clock, system) = clock(NOON_MS);
         clock.compare_with(2, 0, Duration::ZERO);
-        clock.compare_with(2, 1, ROUND_TRIP_MAX * 2);
+        clock.compare_with(2, 1, FIRST_ROUND_TRIP_MAX * 2);
         system.store(NOON_MS + DAY_MS, Ordering::Relaxed);
         clock.correct();
         assert_eq!(clock.now().now_ms, NOON_MS + DAY_MS);
         clock.compare_with(2, NOON_MS, Duration::from_millis(100));
         assert_eq!(clock.now().now_ms, NOON_MS + 50 + SKEW_MAX_MS);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_link_still_reveals_a_wrong_clock() {
+        let (clock, _) = clock(NOON_MS + DAY_MS);
+        clock.compare_with(2, NOON_MS, Duration::from_millis(800));
+        assert_eq!(clock.now().now_ms, NOON_MS + 400 + SKEW_MAX_MS);
+        clock.compare_with(2, 1, Duration::from_millis(800));
+        assert_eq!(clock.now().now_ms, NOON_MS + 400 + SKEW_MAX_MS, "later readings must be exact");
     }
 }

@@ -4,8 +4,8 @@
 //! If all commands of a batch are expected to be quick, they are evaluated on the executor's thread, since moving a batch to another thread
 //! costs more than evaluating most commands. But the executor's thread belongs to the runtime, whose threads also carry heartbeats and must
 //! not wait for users' code. A batch with a command that may run long is therefore evaluated on the shard's own thread: it moves there with
-//! everything that evaluation needs, and returns afterwards. If a command turns out to be slow on the executor's thread, it is stopped and
-//! evaluated again on the shard's thread.
+//! everything that evaluation needs, and returns afterwards. If a command turns out to be slow on the executor's thread, or needs the disk,
+//! which may hang, it is stopped and evaluated again on the shard's thread.
 //!
 //! If a command panics, its client gets a final error, so that the command is not sent again to the next leader. The evaluator is dropped,
 //! and the next batch gets a new one. If the evaluator cannot be created or the thread cannot be started, the executor ends, and its group
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use cirrus_engine::{Overlay, ShardHead, Transaction};
+use cirrus_engine::{Overlay, ShardHead, Transaction, View};
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::{Command, Reply};
@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 use crate::clock::ShardClock;
 use crate::mailbox::{CommandResult, Envelope, Places};
-use crate::state_view::StateView;
+use crate::state_view::{MemoryView, StateView};
 
 /// Maximum number of commands in one proposal.
 const BATCH_COMMANDS_MAX: usize = 512;
@@ -73,7 +73,8 @@ impl Evaluator for Box<dyn Evaluator> {
 /// The thread on which a command is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// A runtime thread. A command that takes longer than a few milliseconds there must return [`Stopped::TooLong`].
+    /// A runtime thread. A command that takes longer than a few milliseconds there must return [`Stopped::TooLong`]. Reads that would need
+    /// the disk fail with INTERNAL, and the command is evaluated again.
     Shared,
     /// The shard's own thread.
     Own,
@@ -84,8 +85,7 @@ pub enum Place {
 pub enum Stopped {
     /// The command failed.
     Failed(Failure),
-    /// The command takes too long for [`Place::Shared`]: evaluate it again on the shard's own thread. From now on,
-    /// [`may_run_long`](Evaluator::may_run_long) returns true for it.
+    /// The command takes too long for [`Place::Shared`]: evaluate it again on the shard's own thread.
     TooLong,
 }
 
@@ -172,6 +172,8 @@ struct Bench<E> {
     clock: Arc<ShardClock>,
     limits: Limits,
     places: Places,
+    /// Whether the last batch ended at a command that needs the shard's thread.
+    has_put_off: bool,
 }
 
 /// A batch to evaluate on the shard's thread.
@@ -190,7 +192,7 @@ impl<E: Evaluator> Evaluation<E> {
         limits: Limits,
         places: Places,
     ) -> Self {
-        let bench = Bench { shard_id, make, evaluator: None, state, clock, limits, places };
+        let bench = Bench { shard_id, make, evaluator: None, state, clock, limits, places, has_put_off: false };
         Evaluation { shard_id, here: Some(Box::new(bench)), thread: None }
     }
 
@@ -260,7 +262,8 @@ impl<E: Evaluator> Bench<E> {
     fn needs_thread(&mut self, waiting: &VecDeque<Envelope>) -> Result<bool, Failure> {
         let asked = caught(|| {
             let evaluator = self.evaluator.get_or_insert_with(|| (self.make)());
-            waiting.iter().take(BATCH_COMMANDS_MAX).any(|envelope| evaluator.may_run_long(&envelope.command))
+            std::mem::take(&mut self.has_put_off)
+                || waiting.iter().take(BATCH_COMMANDS_MAX).any(|envelope| evaluator.may_run_long(&envelope.command))
         });
         asked.map_err(|panic| {
             Failure::internal(format!("the evaluator of shard {} does not start: {panic}", self.shard_id))
@@ -318,6 +321,7 @@ impl<E: Evaluator> Bench<E> {
                 Ok(reply) => Ok(reply),
                 Err(Stopped::TooLong) if place == Place::Shared => {
                     envelope.put_off();
+                    self.has_put_off = true;
                     self.places.take_back();
                     waiting.push_front(envelope);
                     break;
@@ -354,13 +358,17 @@ impl<E: Evaluator> Bench<E> {
     ) -> Result<Reply, Stopped> {
         let _evaluating = envelope.span.enter();
         tracing::debug!("evaluate");
-        let base = StateView(&self.state);
-        let view = leading.overlay.over(&base);
+        let (memory, state) = (MemoryView::new(&self.state), StateView(&self.state));
+        let base: &dyn View = if place == Place::Shared { &memory } else { &state };
+        let view = leading.overlay.over(base);
         let mut transaction = Transaction::new(&view, leading.head, &self.limits);
         let Some(evaluator) = &mut self.evaluator else {
             return Err(Failure::internal("a batch began without an evaluator").into());
         };
         let evaluated = evaluator.evaluate(&envelope.command, &mut transaction, place);
+        if memory.needs_disk() {
+            return Err(Stopped::TooLong);
+        }
         batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
         let evaluated = evaluated?;
         let (effects, head) = transaction.finish();

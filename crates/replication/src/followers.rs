@@ -61,6 +61,11 @@ impl Followers {
         Arc::new(Followers { shard_id, log, transfers, followers: Mutex::default() })
     }
 
+    /// Returns the newest term in which this replica has voted.
+    pub(crate) fn term(&self) -> u64 {
+        self.log.vote().map_or(0, |vote| vote.term)
+    }
+
     /// Records the stream that now sends entries to a follower.
     pub(crate) fn streams_to(&self, follower: u64, entries: &Arc<Call>) {
         self.followers.lock().entry(follower).or_default().entries = Arc::downgrade(entries);

@@ -76,6 +76,9 @@ impl Groups {
 
     /// Finds the replica that a peer addresses. If it is not running but may be started, passes it to `wanted`.
     pub(crate) fn find(&self, asked: Target, may_begin: bool) -> Found {
+        if self.has_log_failed() {
+            return Found::NotHere("the node's log has failed".to_owned());
+        }
         let Target { shard_id, replica_id } = asked;
         if let Some(shard) = self.get(shard_id) {
             return match shard.replica_id().cmp(&replica_id) {
@@ -101,6 +104,10 @@ impl Groups {
             let _ = self.wanted.try_send(WantedReplica(asked));
         }
         Found::NotHere(format!("replica {replica_id} of shard {shard_id} does not run here"))
+    }
+
+    pub(crate) fn has_log_failed(&self) -> bool {
+        self.log.failure().is_some()
     }
 
     pub(crate) fn led(&self, shard_id: u32) -> Option<LedShard> {

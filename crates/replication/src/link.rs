@@ -24,7 +24,7 @@ use crate::outbox::{Outbox, outbox};
 use crate::peers::Peers;
 use crate::wire::{self, MessageReader};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often to ping a peer.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a peer may be silent before it counts as stopped or unreachable.
@@ -316,7 +316,7 @@ where
                     for frame in message.frames {
                         if let Some(Body::Ping(ping)) = &frame.body {
                             shared.peers.space().note_peer(reached.node_id, ping.disk_low);
-                            shared.peers.note_disk_wait(reached.node_id, Duration::from_millis(ping.disk_wait_ms));
+                            shared.peers.note_disk(reached.node_id, ping);
                         }
                         match frame.body {
                             Some(Body::Ping(ping)) if !shared.peers.is_still_current(reached, ping.last_record) => {

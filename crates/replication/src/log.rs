@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_machine::threads;
-use cirrus_storage::{EncodedEntry, ShardLog, ShardState, StorageError};
+use cirrus_storage::{Done, EncodedEntry, ShardLog, ShardState, StorageError};
 use futures::{Stream, StreamExt as _};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
@@ -133,11 +133,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let (sender, receiver) = oneshot::channel();
-        // If the receiver is gone, the group has stopped, and nobody is waiting for the vote.
-        let done = Box::new(move |result| drop(sender.send(result)));
-        self.log.save_vote(vote_to_pb(vote), done).map_err(into_io)?;
-        receiver.await.map_err(|_| io::Error::other("the log's writer thread stopped"))?.map_err(into_io)
+        until_durable(|done| self.log.save_vote(vote_to_pb(vote), done)).await.map_err(into_io)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
@@ -196,6 +192,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         self.log.purge(log_id_to_pb(&log_id)).map_err(into_io)
     }
+}
+
+/// Queues an operation on the log, and waits until it is durable.
+pub(crate) async fn until_durable(queue: impl FnOnce(Done) -> Result<(), StorageError>) -> Result<(), StorageError> {
+    let (sender, receiver) = oneshot::channel();
+    // If the receiver is gone, nobody is waiting any more.
+    queue(Box::new(move |result| drop(sender.send(result))))?;
+    receiver.await.map_err(|_| StorageError::Closed)?
 }
 
 pub(crate) fn into_io(error: StorageError) -> io::Error {

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use cirrus_proto::internal::v1 as pb;
@@ -15,6 +16,7 @@ use openraft::network::{
 };
 use openraft::raft::{SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use crate::append_window::{AppendWindow, entry_bytes};
 use crate::convert::{append_result_from_pb, append_to_pb, log_id_from_pb, log_id_to_pb, required_vote, vote_to_pb};
@@ -24,6 +26,11 @@ use crate::links::Links;
 use crate::node::Node;
 use crate::snapshot::SnapshotSource;
 use crate::types::{AppendRequest, StreamAppendResult, TypeConfig, Vote};
+
+/// How long an append stream waits for a link that is down. Each failed attempt costs a read of up to a megabyte from the log.
+const LINK_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How often it checks the link in this time.
+const LINK_WAIT_PAUSE: Duration = Duration::from_millis(20);
 
 type AppendResults<'s> = BoxStream<'s, Result<StreamAppendResult, RPCError<TypeConfig>>>;
 
@@ -50,7 +57,15 @@ impl NetworkFactory {
     fn client(&self, target: u64, node: &Node, single: bool) -> Network {
         let target = Target { shard_id: self.shard_id, replica_id: target };
         let (links, followers) = (self.links.clone(), self.followers.clone());
-        Network { target, node: node.clone(), link: self.links.to(node), links, followers, single }
+        Network {
+            target,
+            node: node.clone(),
+            link: self.links.to(node),
+            links,
+            term: followers.term(),
+            followers,
+            single,
+        }
     }
 }
 
@@ -61,6 +76,8 @@ pub(crate) struct Network {
     link: Arc<PeerLink>,
     links: Arc<Links>,
     followers: Arc<Followers>,
+    /// The replica's term when this client was created.
+    term: u64,
     /// Whether this client only sends heartbeats. If so, each of its streams has a single request, which is sent as one call with one
     /// answer.
     single: bool,
@@ -147,6 +164,17 @@ impl NetStreamAppend<TypeConfig> for Network {
                 let Some(request) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
                 let result = self.append_once(request, option.hard_ttl()).await?;
                 return Ok(futures::stream::iter([Ok(result)]).boxed());
+            }
+            // openraft builds a request before it checks that it still leads. If the next leader has shortened the log, this fails one of
+            // its debug assertions.
+            let (followers, term) = (self.followers.clone(), self.term);
+            let mut input = futures::stream::poll_fn(move |context| match followers.term() == term {
+                true => input.poll_next_unpin(context),
+                false => Poll::Ready(None),
+            });
+            let gives_up = Instant::now() + LINK_WAIT_MAX;
+            while !self.link.is_connected() && Instant::now() < gives_up {
+                tokio::time::sleep(LINK_WAIT_PAUSE).await;
             }
             let (call, answers) = match self.link.open_appends() {
                 Ok(opened) => opened,

@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::clock::NodeClock;
+use crate::disk_health::DiskHealth;
 use crate::disk_space::DiskSpace;
 use crate::link::SILENCE_MAX;
 use crate::node::{Incarnation, Node};
@@ -59,8 +60,7 @@ struct Known {
     start_id: u64,
     /// The highest log record number that this incarnation has reported.
     last_record: u64,
-    /// How long the node has been waiting for its disk.
-    disk_wait: Duration,
+    disk: DiskHealth,
     /// When the node last reported a record since its latest start; `None` if it has not, or if its link has ended.
     heard: Option<Instant>,
     /// Another address at which the node may now be reachable.
@@ -90,7 +90,7 @@ impl Known {
             replaced,
             start_id: 0,
             last_record: 0,
-            disk_wait: Duration::ZERO,
+            disk: DiskHealth::default(),
             heard: None,
             hint: String::new(),
         }
@@ -177,10 +177,11 @@ impl Peers {
     /// Returns a ping, which reports on this node's log, clock and disk.
     pub(crate) fn ping(&self) -> pb::Ping {
         let log = self.log.upgrade();
-        let (last_record, disk_wait) = log.map(|log| (log.last_record(), log.waits_for())).unwrap_or_default();
+        let (last_record, disk) = log.map(|log| (log.last_record(), DiskHealth::of(&log))).unwrap_or_default();
         pb::Ping {
             last_record,
-            disk_wait_ms: disk_wait.as_millis() as u64,
+            disk_wait_ms: disk.wait.as_millis() as u64,
+            disk_failed: disk.has_failed,
             clock_ms: self.clock.system_ms(),
             disk_low: self.space.is_low(),
         }
@@ -339,17 +340,17 @@ impl Peers {
         true
     }
 
-    /// Stores how long a node has been waiting for its disk, as reported on its link.
-    pub(crate) fn note_disk_wait(&self, node_id: u64, wait: Duration) {
+    /// Stores the condition of a node's disk, as reported on its link.
+    pub(crate) fn note_disk(&self, node_id: u64, ping: &pb::Ping) {
         if let Some(known) = self.known.lock().get_mut(&node_id) {
-            known.disk_wait = wait;
+            known.disk = DiskHealth { wait: Duration::from_millis(ping.disk_wait_ms), has_failed: ping.disk_failed };
         }
     }
 
-    /// Returns how long each running node has been waiting for its disk.
-    pub(crate) fn disk_waits(&self) -> BTreeMap<u64, Duration> {
+    /// Returns the condition of each running node's disk.
+    pub(crate) fn disks(&self) -> BTreeMap<u64, DiskHealth> {
         let known = self.known.lock();
-        known.iter().filter(|(_, known)| known.runs()).map(|(node_id, known)| (*node_id, known.disk_wait)).collect()
+        known.iter().filter(|(_, known)| known.runs()).map(|(node_id, known)| (*node_id, known.disk)).collect()
     }
 
     /// Returns the records about other nodes, to be restored when this node is started again.

@@ -11,20 +11,18 @@ use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::LogOwner;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
-use cirrus_storage::{Checkpoint, SharedResources, StorageConfig};
-use openraft::storage::Snapshot;
+use cirrus_storage::{SharedResources, StorageConfig};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, mpsc};
-use tonic::{Status, Streaming};
 
 use crate::clock::{NodeClock, keep_correct};
 use crate::completions::Completions;
-use crate::convert::{log_id_to_pb, vote_to_pb};
+use crate::disk_health::{DiskHealth, stop_groups_if_log_fails};
 use crate::disk_space::{self, DiskSpace, ReadDiskUsage};
 use crate::evaluation::Evaluator;
 use crate::followers::TRANSFERS_MAX;
-use crate::groups::{Found, Groups};
+use crate::groups::Groups;
 use crate::link::Target;
 use crate::links::Links;
 use crate::membership::founding_replica;
@@ -35,8 +33,6 @@ use crate::peers::Peers;
 use crate::read_index::ReadIndex;
 use crate::serve::serve;
 use crate::shard::{Shard, ShardContext};
-use crate::snapshot::SnapshotSource;
-use crate::snapshot_transfer::{Recipient, receive};
 use crate::timing::Timing;
 use crate::trimming::keep_logs_short;
 
@@ -159,6 +155,7 @@ impl Replication {
         let rounds = context.reads.clone().run(Arc::downgrade(&groups), context.links.clone(), silence);
         tokio::spawn(rounds);
         tokio::spawn(stop_outdated(Arc::downgrade(&groups), peers.clone()));
+        tokio::spawn(stop_groups_if_log_fails(Arc::downgrade(&groups)));
         tokio::spawn(keep_peer_records(Arc::downgrade(&peer_records), peers));
         tokio::spawn(keep_logs_short(Arc::downgrade(&groups), context.links.clone(), config.timing.clone()));
         let replication = Arc::new(Replication {
@@ -185,7 +182,7 @@ impl Replication {
         self.context.links.peers().clock()
     }
 
-    /// Returns the nodes whose disks are nearly full. They should lead no shard.
+    /// Returns the nodes whose disks are nearly full.
     pub fn low_on_space(&self) -> BTreeSet<u64> {
         self.context.links.peers().space().low_nodes(self.config.node_id)
     }
@@ -240,16 +237,22 @@ impl Replication {
         self.context.links.peers().outdated()
     }
 
-    /// Returns how long the log has been waiting for its disk.
-    pub fn waits_for_disk(&self) -> Duration {
-        self.context.log.waits_for()
+    /// Returns the condition of this node's disk.
+    pub fn disk(&self) -> DiskHealth {
+        DiskHealth::of(&self.context.log)
     }
 
-    /// Returns how long each reachable node has been waiting for its disk.
-    pub fn disk_waits(&self) -> BTreeMap<u64, Duration> {
-        let mut waits = self.context.links.peers().disk_waits();
-        waits.insert(self.node().node_id, self.waits_for_disk());
-        waits
+    /// Returns the condition of each reachable node's disk.
+    pub fn disks(&self) -> BTreeMap<u64, DiskHealth> {
+        let mut disks = self.context.links.peers().disks();
+        disks.insert(self.node().node_id, self.disk());
+        disks
+    }
+
+    /// Returns the nodes that should lead no shard, because their disks hang, have failed or are nearly full.
+    pub fn unfit_to_lead(&self) -> BTreeSet<u64> {
+        let broken = self.disks().into_iter().filter(|(_, disk)| disk.hangs() || disk.has_failed);
+        broken.map(|(node_id, _)| node_id).chain(self.low_on_space()).collect()
     }
 
     /// Returns what is wrong with each replica on this node whose data is unusable. A replica stays in this list until its shard's leader
@@ -312,60 +315,6 @@ impl Replication {
         serve(self.context.links.peers().clone(), self.groups.clone(), stream)
     }
 
-    /// Receives a snapshot from a leader and installs it.
-    ///
-    /// # Errors
-    /// INVALID_ARGUMENT for an incomplete transfer, UNAVAILABLE if there is no such replica.
-    pub async fn serve_snapshot(
-        &self,
-        incoming: Streaming<pb::SnapshotChunk>,
-    ) -> Result<pb::InstallSnapshotResponse, Status> {
-        let find = |target: Target| match self.groups.find(target, false) {
-            Found::Here(shard) => Ok(Recipient {
-                folder: self.snapshots_of(target.shard_id),
-                state_bytes: shard.state().statistics().disk_bytes,
-            }),
-            Found::Gone => Err("the replica lost its data".to_owned()),
-            Found::NotHere(problem) => Err(problem),
-        };
-        let space = self.context.links.peers().space();
-        let received =
-            receive(incoming, &self.config.machine.disk, find, space).await.map_err(Status::invalid_argument)?;
-        let (arrived, resources) = (received.directory.clone(), self.resources.clone());
-        let checkpoint = threads::spawn_blocking(move || Checkpoint::open(arrived.path(), &resources))
-            .await
-            .map_err(|error| Status::internal(error.to_string()))?
-            .map_err(|error| Status::invalid_argument(format!("the snapshot is not sound: {error}")))?;
-        if checkpoint.applied.log_id != received.meta.last_log_id.as_ref().map(log_id_to_pb) {
-            let (says, holds) = (received.meta.last_log_id, checkpoint.applied.log_id);
-            return Err(Status::invalid_argument(format!(
-                "the snapshot says it ends at {says:?}, its files at {holds:?}"
-            )));
-        }
-        let Found::Here(shard) = self.groups.find(received.target, false) else {
-            return Err(Status::unavailable("the replica stopped"));
-        };
-        // A snapshot that is older than this replica's state only arrives if a majority has lost acknowledged entries.
-        let (ends, applied_next) = (received.meta.last_log_id.map_or(0, |last| last.index), shard.applied_next());
-        if ends + 1 < applied_next {
-            let problem =
-                format!("the leader's snapshot ends at entry {ends}, this replica has applied {}", applied_next - 1);
-            tracing::error!(
-                shard = shard.id(),
-                problem,
-                "other nodes lost acknowledged data, and this replica keeps its own"
-            );
-            return Err(Status::failed_precondition(problem));
-        }
-        let snapshot = Snapshot { meta: received.meta, snapshot: SnapshotSource::Received(received.directory) };
-        let response = shard
-            .group()
-            .install_full_snapshot(received.vote, snapshot)
-            .await
-            .map_err(|fatal| Status::unavailable(fatal.to_string()))?;
-        Ok(pb::InstallSnapshotResponse { vote: Some(vote_to_pb(&response.vote)) })
-    }
-
     /// Stops every group, and flushes its state. Call [`Replication::hand_over`] first.
     pub async fn shutdown(&self) {
         let shards = self.shards();
@@ -400,7 +349,7 @@ async fn supervise(replication: Arc<Replication>, shard: Arc<Shard>) {
     while replication.context.log.failure().is_none() && replication.may_restart(shard_id) {
         // A restarted replica has forgotten which leader it granted a lease to, so it must not vote until that lease has expired.
         tokio::time::sleep(Duration::from_millis(replication.config.timing.election_max_ms)).await;
-        match replication.run_shard(shard_id, state.clone()).await {
+        match replication.restart_shard(shard_id, state.clone()).await {
             Ok(_) => return tracing::warn!(shard = shard_id, "the group runs again"),
             Err(failure) => tracing::error!(shard = shard_id, %failure, "the group does not restart"),
         }
@@ -420,5 +369,6 @@ async fn stop_outdated(groups: Weak<Groups>, peers: Arc<Peers>) {
 
 mod begin;
 mod hand_over;
+mod install;
 #[cfg(test)]
 mod tests;

@@ -175,8 +175,8 @@ impl Shard {
     }
 
     /// Returns the newest term in which this replica has voted.
-    pub(crate) fn term(&self) -> u64 {
-        self.log.vote().map_or(0, |vote| vote.term)
+    pub fn term(&self) -> u64 {
+        self.followers.term()
     }
 
     pub(crate) fn links(&self) -> &Links {

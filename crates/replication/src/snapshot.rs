@@ -159,5 +159,5 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 pub(crate) fn fresh_path(folder: &Path, kind: &str) -> PathBuf {
     static NEXT: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
     let number = NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-    folder.join(format!("{kind}-{}-{number}", std::process::id()))
+    folder.join(format!("{kind}-{number}"))
 }

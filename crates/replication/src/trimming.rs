@@ -31,6 +31,7 @@ pub(crate) async fn keep_logs_short(groups: Weak<Groups>, links: Arc<Links>, tim
     );
     let mut rounds = tokio::time::interval(INTERVAL);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    metrics::describe_counter!("cirrus_snapshots_skipped_total", "Snapshots that arrived after their entries");
     metrics::describe_counter!("cirrus_snapshot_sent_bytes_total", metrics::Unit::Bytes, "Snapshots sent to followers");
     loop {
         rounds.tick().await;

@@ -26,7 +26,7 @@ pub struct SimulatedNode {
     /// The running node.
     pub node: Arc<ClusterNode>,
     front: Front,
-    /// Its signals end streams, also when it is dropped.
+    /// Dropping this would end all open streams.
     stop: Stop,
     streams_per_connection: u32,
 }

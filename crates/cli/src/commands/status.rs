@@ -60,12 +60,15 @@ fn print(status: &StatusResponse) -> std::io::Result<()> {
     if !status.not_ready.is_empty() {
         output::line(format!("\nnode {} is not ready: {}", status.answering_node_id, status.not_ready))?;
     }
-    for node in status.nodes.iter().filter(|node| node.disk_low) {
+    for node in status.nodes.iter().filter(|node| node.disk_low && node.reachable) {
         output::line(format!("\nthe disk of node {} is nearly full: it stores no new data", node.node_id))?;
     }
     for node in status.nodes.iter().filter(|node| node.disk_wait_ms > DISK_WAIT_MAX_MS) {
         let seconds = node.disk_wait_ms / 1000;
         output::line(format!("\nthe disk of node {} has not responded for {seconds} s", node.node_id))?;
+    }
+    for node in status.nodes.iter().filter(|node| node.disk_failed) {
+        output::line(format!("\nnode {} cannot write its log: repair its disk, and restart it", node.node_id))?;
     }
     let refusals = status.nodes.iter().filter(|node| !node.refusal.is_empty());
     for node in refusals {
@@ -125,6 +128,7 @@ fn object(status: &StatusResponse) -> Value {
             "refusal": node.refusal,
             "clock_ahead_ms": node.clock_ahead_ms,
             "disk_low": node.disk_low,
+            "disk_failed": node.disk_failed,
             "disk_wait_ms": node.disk_wait_ms,
         })
     });

@@ -27,7 +27,7 @@ impl ClusterNode {
         let membership = self.membership.get();
         let (refusals, lost) = (self.replication.refusals(), self.replication.lost_replicas());
         let low_on_space = self.replication.low_on_space();
-        let disk_waits = self.replication.disk_waits();
+        let disks = self.replication.disks();
         let clocks = self.replication.clock().peers_ahead_ms();
         let nodes = self
             .members()
@@ -39,7 +39,8 @@ impl ClusterNode {
                 reachable: node_id == own_id || self.replication.is_connected(node_id),
                 refusal: refusals.get(&node_id).cloned().unwrap_or_default(),
                 disk_low: low_on_space.contains(&node_id),
-                disk_wait_ms: disk_waits.get(&node_id).map_or(0, |wait| wait.as_millis() as u64),
+                disk_wait_ms: disks.get(&node_id).map_or(0, |disk| disk.wait.as_millis() as u64),
+                disk_failed: disks.get(&node_id).is_some_and(|disk| disk.has_failed),
                 clock_ahead_ms: clocks.get(&node_id).copied().unwrap_or(0),
             })
             .collect();

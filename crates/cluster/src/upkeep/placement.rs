@@ -90,10 +90,10 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
         let shards: Vec<Arc<Shard>> = node.replication.shards().into_values().filter(|shard| shard.leads()).collect();
         let leading: Vec<u32> = shards.iter().map(|shard| shard.id()).collect();
         observed.look(&node, &members, &leading);
-        let low_on_space = node.replication.low_on_space();
+        let unfit = node.replication.unfit_to_lead();
         let steps = shards.iter().filter_map(|shard| {
             let reached = |id, at_least| observed.reached(id, at_least);
-            let step = next_step(shard.id(), node.config.node_id, &shard.report(), &members, &low_on_space, reached)?;
+            let step = next_step(shard.id(), node.config.node_id, &shard.report(), &members, &unfit, reached)?;
             let is_settled = observed.hand_over_from.get(&shard.id()).is_some_and(|from| Instant::now() >= *from);
             (is_settled || !matches!(step, Step::HandOver(_))).then_some((shard, step))
         });
@@ -138,7 +138,7 @@ fn next_step(
     own_id: u64,
     report: &ShardReport,
     members: &BTreeMap<u64, Node>,
-    low_on_space: &BTreeSet<u64>,
+    unfit: &BTreeSet<u64>,
     is_reached: impl Fn(u64, Duration) -> bool,
 ) -> Option<Step> {
     if report.is_changing {
@@ -174,11 +174,11 @@ fn next_step(
     }
     // A node that has just returned is still busy catching up.
     let is_ready = |id: &u64| is_reached(*id, LEADER_SETTLE) && lag(id) <= PROMOTION_LAG_MAX / 10;
-    // A leader whose disk is nearly full refuses writes, so any other node that is ready is better.
-    let with_space: BTreeSet<u64> = report.voters.difference(low_on_space).copied().collect();
-    let preferred = match low_on_space.contains(&own_id) {
-        true => preferred_leader(shard_id, &with_space.into_iter().filter(is_ready).collect())?,
-        false => preferred_leader(shard_id, &with_space)?,
+    // A leader whose disk is nearly full refuses writes, and one whose disk hangs soon cannot apply them. Any ready node is better.
+    let fit: BTreeSet<u64> = report.voters.difference(unfit).copied().collect();
+    let preferred = match unfit.contains(&own_id) {
+        true => preferred_leader(shard_id, &fit.into_iter().filter(is_ready).collect())?,
+        false => preferred_leader(shard_id, &fit)?,
     };
     (preferred != own_id && is_ready(&preferred)).then_some(Step::HandOver(preferred))
 }

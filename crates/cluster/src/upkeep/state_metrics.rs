@@ -26,7 +26,7 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
     let mut recorded = HashSet::new();
     let disk_wait = metrics::gauge!("cirrus_disk_wait_seconds");
     loop {
-        disk_wait.set(node.replication.waits_for_disk().as_secs_f64());
+        disk_wait.set(node.replication.disk().wait.as_secs_f64());
         let mut here = HashSet::new();
         for (shard_id, shard) in node.replication.shards() {
             let sizes = shard.state().statistics();

@@ -256,7 +256,9 @@ impl Caller {
         let mut databases = CallDatabases::new(sql);
         let outcome = self.runtime.call(invocation, transaction, &scope, Some(&mut databases));
         let (took, cpu) = (began.elapsed(), self.runtime.cpu_of_last_call());
-        if place == Place::Shared && matches!(&outcome, Err(failure) if failure.reason == Reason::CallTimeout) {
+        // On a shared thread, a read that needs the disk fails with INTERNAL.
+        let needs_thread = |failure: &Failure| matches!(failure.reason, Reason::CallTimeout | Reason::Internal);
+        if place == Place::Shared && outcome.as_ref().is_err_and(needs_thread) {
             permit.give_up(cpu, began + took);
             self.quick.record(&request.procedure, None);
             return Err(Stopped::TooLong);

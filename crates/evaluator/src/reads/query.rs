@@ -115,7 +115,7 @@ fn read(
 ) -> Result<QueryResult, Failure> {
     let kind = match &query.kind {
         Some(Kind::Get(request)) => query_result::Kind::Get(get(view, expiry, request, limits)?),
-        // In memory, this always fails. Therefore `view` is a snapshot, which a scan needs.
+        // A scan needs a snapshot. It always gets one, since a `MemoryView` refuses scans.
         Some(Kind::Scan(request)) => query_result::Kind::Scan(shard_scan(view, expiry, request, limits)?),
         Some(Kind::ListLibraries(_)) if shard_id == CATALOG_SHARD => {
             query_result::Kind::ListLibraries(libraries::libraries(&Committed(view))?)

@@ -139,3 +139,17 @@ fn log_is_a_read_only_table() {
     assert_eq!(failed(shard.main("log('loading') function main() end", &[])).0, Reason::ProcedureFailed);
     assert_eq!(shard.run("return tostring(prelude)").unwrap(), "nil");
 }
+
+#[test]
+fn a_call_that_needs_the_disk_while_others_wait_leaves_no_trace() {
+    let sink = Arc::new(Sink::default());
+    let mut shard = Shard::new().with_log(sink.clone());
+    shard.patience = Some(Duration::from_secs(30));
+    for read in
+        ["pcall(kv.get, 'unreadable')", "_get('unreadable')", "_put('unreadable', 1)", "_addint('unreadable', 1)"]
+    {
+        let (reason, _) = failed(shard.run(&format!("log('once') _stashput('k', 'v') {read} return 1")));
+        assert_eq!((reason, sink.0.lock().unwrap().len()), (Reason::Internal, 0), "{read}");
+    }
+    assert_eq!(shard.run("return _stashget('k') or 'none'").unwrap(), "none");
+}

@@ -214,7 +214,7 @@ impl Shard {
     }
 }
 
-/// A view that counts the scanned pairs.
+/// A view that counts the scanned pairs, and cannot read the key "unreadable".
 struct Counting<'a> {
     view: &'a MemoryView,
     pairs_scanned: Cell<usize>,
@@ -222,6 +222,9 @@ struct Counting<'a> {
 
 impl View for Counting<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        if key == b"unreadable" {
+            return Err(ViewError("not in memory".to_owned()));
+        }
         self.view.get(table, key)
     }
 

@@ -9,10 +9,10 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{ShardState, StorageError};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use tokio::sync::oneshot;
 
 use super::{Replication, WantedReplica, supervise};
 use crate::link::Target;
+use crate::log::until_durable;
 use crate::shard::Shard;
 
 /// How long reads may continue on a replica that is being replaced.
@@ -63,11 +63,8 @@ impl Replication {
         }
         let log = self.context.log.shard(shard_id);
         if log.replica_id() != replica_id {
-            let (sender, begun) = oneshot::channel();
-            let failed = |error: StorageError| Failure::internal(format!("shard {shard_id}: {error}"));
-            let done = Box::new(move |outcome| drop(sender.send(outcome)));
-            log.begin_replica(replica_id, done).map_err(failed)?;
-            begun.await.map_err(|_| failed(StorageError::Closed))?.map_err(failed)?;
+            let begun = until_durable(|done| log.begin_replica(replica_id, done)).await;
+            begun.map_err(|error| Failure::internal(format!("shard {shard_id}: {error}")))?;
             tracing::info!(shard = shard_id, replica = replica_id, "a new replica begins");
         }
         match self.open_state(target).await? {
@@ -127,6 +124,21 @@ impl Replication {
         metrics::counter!("cirrus_replicas_lost_total", "shard" => shard_id.to_string()).increment(1);
         self.groups.set_lost(target, problem);
         Ok(None)
+    }
+
+    /// Starts a failed group again. openraft treats everything that it finds in the log as durable, so this first waits until the disk has
+    /// what the failed group queued.
+    pub(super) async fn restart_shard(
+        self: &Arc<Self>,
+        shard_id: u32,
+        state: Arc<ShardState>,
+    ) -> Result<Arc<Shard>, Failure> {
+        let log = self.context.log.shard(shard_id);
+        // Saving a vote waits for all earlier operations. A replica without a vote has received nothing from a leader.
+        if let Some(vote) = log.vote() {
+            until_durable(|done| log.save_vote(vote, done)).await.map_err(Failure::internal)?;
+        }
+        self.run_shard(shard_id, state).await
     }
 
     /// Starts a shard's group with its opened state. The future is boxed, since the supervisor that is started here calls this function

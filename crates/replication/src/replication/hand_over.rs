@@ -40,10 +40,11 @@ impl Replication {
         let is_led_elsewhere = |view: &LeaderView| view.leader.is_some() && !view.is_here;
         while !is_led_elsewhere(&leader.borrow()) && !shard.has_no_other_voter() && self.reaches_quorum(shard) {
             let targets = shard.transfer_targets();
-            let reached = || targets.iter().copied().filter(|target| self.is_connected(*target));
+            let reached = targets.into_iter().filter(|target| self.is_connected(*target));
+            let unfit = self.unfit_to_lead();
             // Use the preferred target if possible, since a hand-over to it may already be running, and another target might compete with
             // it.
-            let target = reached().find(|target| Some(*target) == preferred).or_else(|| reached().next());
+            let target = reached.min_by_key(|target| (unfit.contains(target), Some(*target) != preferred));
             let taken_over = async {
                 match target.filter(|_| shard.believes_to_lead()) {
                     Some(target) => shard.transfer_leader(target, TRANSFER_BOUND).await,

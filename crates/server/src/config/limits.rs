@@ -32,7 +32,7 @@ pub struct LimitsSection {
     pub mailbox_commands: usize,
     /// Maximum number of unacknowledged replies in a client session.
     pub session_replies: usize,
-    /// How long a session is kept after its last request, in milliseconds.
+    /// How long a session is kept after its last new request, in milliseconds.
     pub session_idle_ms: u64,
     /// Maximum number of open gRPC connections. Above it, a new connection replaces one that has not sent a complete request. If there is
     /// no such connection, the new one is closed immediately.

@@ -51,6 +51,10 @@ impl MemoryStore {
 
 impl Store for MemoryStore {
     fn get_in_memory(&self, table: &str, key: &[u8]) -> Result<InMemory, StorageError> {
+        // Some keys count as not cached, so that simulations also run the code that waits for the disk.
+        if crc32c::crc32c(key).is_multiple_of(8) {
+            return Ok(InMemory::Unknown);
+        }
         self.get(table, key).map(InMemory::Found)
     }
 

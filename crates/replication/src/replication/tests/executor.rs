@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{
-    DiskStall, HALF_WRITTEN, REFUSED, SLOW, Settings, TestNode, increment, incremented, put, soon, until, value,
+    DiskStall, HALF_WRITTEN, QUICK, REFUSED, SLOW, Settings, TestNode, increment, incremented, put, soon, until, value,
 };
 use crate::executor::IN_FLIGHT_MAX;
 use crate::shard::Shard;
@@ -236,4 +236,17 @@ async fn propose(shard: &Shard, term: u64, sequence: u64) -> ApplyOutcome {
     let write = shard.group().write(ProposalBytes(proposal.encode_to_vec().into())).responder(completion);
     write.await.unwrap();
     receiver.await.unwrap().unwrap().unwrap().data
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_that_needs_the_disk_leaves_the_runtimes_thread() {
+    let node = TestNode::lead_alone(Settings::default()).await;
+    node.shard().execute(put(QUICK, "first"), soon()).await.unwrap();
+    assert_eq!(node.evaluations.begun(), 1, "everything is in memory");
+    node.shard().state().flush().unwrap();
+    let node = node.crash_and_restart().await;
+    node.until_it_leads().await;
+    node.shard().execute(put(QUICK, "second"), soon()).await.unwrap();
+    assert_eq!(node.evaluations.begun(), 2, "the old value is only on disk, so the shard's thread takes over");
+    assert_eq!(value(&node.shard(), QUICK).unwrap(), "second");
 }

@@ -2,15 +2,20 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock};
+use std::task::Poll;
 use std::time::Duration;
 
 use cirrus_proto::Reason;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use openraft::network::{NetStreamAppend as _, RPCOption, RaftNetworkFactory as _};
+use tokio::time::Instant;
 
 use super::{
     BOUND, Cluster, DiskStall, HALF_WRITTEN, PANICS, PANICS_APART, Settings, TestNode, increment, incremented, put,
     soon, until, value,
 };
+use crate::followers::Followers;
+use crate::network::NetworkFactory;
 
 static METRICS: LazyLock<PrometheusHandle> = LazyLock::new(|| PrometheusBuilder::new().install_recorder().unwrap());
 
@@ -52,6 +57,35 @@ async fn a_group_that_panics_is_restarted_with_all_that_it_acknowledged() {
     assert_eq!(node.replication.failed(), None);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_follower_acknowledges_only_what_is_on_its_disk() {
+    let cluster = Cluster::start(2, Settings { shard_id: 30, ..Settings::default() }).await;
+    cluster.put("key", "first").await;
+    cluster.until_all_have("key", "first").await;
+    cluster.transfer_to(1).await;
+    let [leader, follower] = &cluster.0[..] else { panic!("two nodes") };
+    leader.until_it_leads().await;
+    let stall = DiskStall::begin(follower);
+    let last = follower.shard().log().state().last;
+    let pending = leader.shard().submit(put("key", "second"), Instant::now() + Duration::from_secs(4)).unwrap();
+    until("the entry arrives", || follower.shard().log().state().last != last).await;
+    follower.shard().group().external_request(|_| panic!("as the test wants")).await.unwrap();
+    assert_eq!(pending.outcome().await.unwrap_err().reason, Reason::OutcomeUnknown, "only one disk has the entry");
+    drop(stall);
+    cluster.put("key", "last").await;
+    cluster.until_all_have("key", "last").await;
+}
+
+/// A restarted replica has forgotten the lease that it granted. If it voted at once, `LEASE` reads of the old leader could be stale.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_group_stays_down_until_its_leaders_lease_has_ended() {
+    let node = TestNode::lead_alone(Settings { shard_id: 31, ..Settings::default() }).await;
+    let (before, failed) = (node.shard(), Instant::now());
+    before.group().external_request(|_| panic!("as the test wants")).await.unwrap();
+    until("another group runs", || !Arc::ptr_eq(&node.shard(), &before)).await;
+    assert!(failed.elapsed() >= Duration::from_millis(node.settings.timing.election_max_ms));
+}
+
 /// The failed log still has the vote in memory. A restarted group would report it, although it is not durable.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_group_runs_again_after_its_nodes_log_has_failed() {
@@ -60,8 +94,10 @@ async fn no_group_runs_again_after_its_nodes_log_has_failed() {
     assert_eq!(failures(29), 0);
     node.settings.syncs_fail.store(true, Ordering::Relaxed);
     node.shard().execute(increment("counter"), soon()).await.unwrap_err();
-    until("the group is given up", || node.replication.failed.lock().is_some()).await;
-    assert_eq!(failures(29), 1, "the group was restarted");
+    // The shard's supervisor may or may not see the failure before the node stops all groups.
+    let restarted = node.replication.restart_shard(29, node.shard().state().clone()).await;
+    assert!(restarted.is_err() && failures(29) <= 1, "the group was restarted");
+    assert!(node.replication.failed().is_some());
 }
 
 /// Nobody waits until the last committed id is durable, so no group notices that it was not written.
@@ -71,7 +107,7 @@ async fn a_node_whose_log_failed_knows_it_before_the_next_write() {
     node.settings.syncs_fail.store(true, Ordering::Relaxed);
     node.replication.context.log.shard(u32::MAX).save_committed(None).unwrap();
     until("the node fails", || node.replication.failed().is_some()).await;
-    assert_eq!(node.replication.waits_for_disk(), Duration::ZERO);
+    assert_eq!(node.replication.disk().wait, Duration::ZERO);
 }
 
 /// Reproduces openraft issue 2116: a snapshot replaces entries that a follower has received but not applied, while the follower waits for
@@ -206,4 +242,37 @@ async fn a_group_whose_evaluator_does_not_start_is_restarted() {
     };
     assert_eq!((counted, failures(25)), (2, 2));
     assert_eq!(node.replication.failed(), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_rarely_reads_its_log_for_a_follower_that_is_down() {
+    let node = TestNode::lead_alone(Settings { shard_id: 32, ..Settings::default() }).await;
+    let follower = TestNode::start(2, node.settings.clone()).await;
+    follower.gateway.close();
+    let links = node.replication.context.links.clone();
+    let followers = Followers::new(32, node.shard().log().clone(), node.replication.context.transfers.clone());
+    let mut network = NetworkFactory { shard_id: 32, links, followers }.new_client(2, &follower.member()).await;
+    // openraft reads the log when this stream is polled.
+    let began = Instant::now();
+    let requests = futures::stream::poll_fn(move |_| {
+        assert!(began.elapsed() >= Duration::from_secs(1), "the log was read at once");
+        Poll::Ready(None)
+    });
+    assert!(network.stream_append(requests, RPCOption::new(BOUND)).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_log_failed_gives_up_its_idle_shards_and_is_unfit_to_lead() {
+    let settings = || Settings { shard_id: 33, ..Settings::default() };
+    let mut cluster = Cluster::start(2, settings()).await;
+    cluster.0.push(TestNode::start(3, settings()).await);
+    let failing = &cluster.0[2];
+    cluster.add_voter(failing).await;
+    cluster.transfer_to(3).await;
+    failing.until_it_leads().await;
+    failing.settings.syncs_fail.store(true, Ordering::Relaxed);
+    // An earlier write may already have failed, in which case the log refuses this one.
+    let _ = failing.replication.context.log.shard(u32::MAX).save_committed(None);
+    until("another node leads", || cluster.leader().is_some_and(|leader| leader.id != 3)).await;
+    until("the others know", || cluster.0[0].replication.unfit_to_lead().contains(&3)).await;
 }

@@ -7,6 +7,7 @@ mod disk_space;
 mod executor;
 mod failures;
 mod gateway;
+mod late_snapshots;
 mod nodes;
 mod refused_snapshots;
 mod replaced_replicas;
@@ -89,6 +90,8 @@ fn value(shard: &Shard, key: &str) -> Option<Bytes> {
 const REFUSED: &str = "refused";
 const HALF_WRITTEN: &str = "half-written";
 
+/// A put to this key begins on the runtime's thread.
+const QUICK: &str = "quick";
 /// A put to this key is expected to be quick, but is not. It writes [`HALF_WRITTEN`], and is then stopped.
 const SLOW: &str = "slow";
 
@@ -139,7 +142,7 @@ impl Evaluations {
             panic!("as the test wants: no evaluator");
         }
         drop(counts);
-        TestEvaluator { evaluations: self, slow_known: false }
+        TestEvaluator { evaluations: self }
     }
 
     fn begin(&self) {
@@ -152,8 +155,6 @@ impl Evaluations {
 
 struct TestEvaluator {
     evaluations: Arc<Evaluations>,
-    /// Whether a put to [`SLOW`] has already been stopped.
-    slow_known: bool,
 }
 
 impl Evaluator for TestEvaluator {
@@ -167,7 +168,6 @@ impl Evaluator for TestEvaluator {
             && request.key == SLOW
             && place == Place::Shared
         {
-            self.slow_known = true;
             transaction.put(HALF_WRITTEN.into(), "x".into(), 0, 0)?;
             return Err(Stopped::TooLong);
         }
@@ -194,8 +194,7 @@ impl Evaluator for TestEvaluator {
 
     /// Returns true for most commands, since a test may block their evaluation.
     fn may_run_long(&self, command: &Command) -> bool {
-        self.slow_known
-            || !matches!(&command.kind, Some(Kind::Put(request)) if request.key == SLOW || request.key == PANICS)
+        !matches!(&command.kind, Some(Kind::Put(request)) if [QUICK, SLOW, PANICS].iter().any(|key| request.key == key))
     }
 }
 

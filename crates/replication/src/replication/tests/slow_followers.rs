@@ -43,9 +43,21 @@ async fn other_nodes_know_when_a_disk_hangs() {
     cluster.transfer_to(1).await;
     let stall = DiskStall::begin(&cluster.0[2]);
     cluster.put("key", "v").await;
-    let waits = |node_id: u64| cluster.0[0].replication.disk_waits()[&node_id];
+    let waits = |node_id: u64| cluster.0[0].replication.disks()[&node_id].wait;
     until("node 3 reports its wait", || waits(3) > Duration::from_secs(1)).await;
     assert!(waits(1).max(waits(2)) < Duration::from_secs(1));
     drop(stall);
     until("the disk has responded", || waits(3) < Duration::from_secs(1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_disk_hangs_is_unfit_to_lead_and_can_hand_over() {
+    let cluster = Cluster::start(3, Settings { shard_id: 34, ..Settings::default() }).await;
+    cluster.transfer_to(3).await;
+    cluster.put("key", "before").await;
+    let _stall = DiskStall::begin(&cluster.0[2]);
+    cluster.put("key", "meanwhile").await;
+    until("all know", || cluster.0.iter().all(|node| node.replication.unfit_to_lead().contains(&3))).await;
+    cluster.transfer_to(1).await;
+    cluster.put("key", "after").await;
 }

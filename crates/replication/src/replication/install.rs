@@ -1,0 +1,86 @@
+//! Checks a snapshot that a leader has sent, and passes it to the replica's group.
+
+use cirrus_machine::threads;
+use cirrus_proto::internal::v1 as pb;
+use cirrus_storage::Checkpoint;
+use openraft::storage::Snapshot;
+use tonic::{Status, Streaming};
+
+use super::Replication;
+use crate::convert::{log_id_to_pb, vote_to_pb};
+use crate::groups::Found;
+use crate::link::Target;
+use crate::shard::Shard;
+use crate::snapshot::SnapshotSource;
+use crate::snapshot_transfer::{Received, Recipient, receive};
+use crate::types::{AppendRequest, Vote};
+
+impl Replication {
+    /// Receives a snapshot from a leader and installs it.
+    ///
+    /// # Errors
+    /// INVALID_ARGUMENT for an incomplete transfer, UNAVAILABLE if there is no such replica.
+    pub async fn serve_snapshot(
+        &self,
+        incoming: Streaming<pb::SnapshotChunk>,
+    ) -> Result<pb::InstallSnapshotResponse, Status> {
+        let find = |target: Target| match self.groups.find(target, false) {
+            Found::Here(shard) => Ok(Recipient {
+                folder: self.snapshots_of(target.shard_id),
+                state_bytes: shard.state().statistics().disk_bytes,
+            }),
+            Found::Gone => Err("the replica lost its data".to_owned()),
+            Found::NotHere(problem) => Err(problem),
+        };
+        let space = self.context.links.peers().space();
+        let received =
+            receive(incoming, &self.config.machine.disk, find, space).await.map_err(Status::invalid_argument)?;
+        let (arrived, resources) = (received.directory.clone(), self.resources.clone());
+        let checkpoint = threads::spawn_blocking(move || Checkpoint::open(arrived.path(), &resources))
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?
+            .map_err(|error| Status::invalid_argument(format!("the snapshot is not sound: {error}")))?;
+        if checkpoint.applied.log_id != received.meta.last_log_id.as_ref().map(log_id_to_pb) {
+            let (says, holds) = (received.meta.last_log_id, checkpoint.applied.log_id);
+            return Err(Status::invalid_argument(format!(
+                "the snapshot says it ends at {says:?}, its files at {holds:?}"
+            )));
+        }
+        let Found::Here(shard) = self.groups.find(received.target, false) else {
+            return Err(Status::unavailable("the replica stopped"));
+        };
+        let vote = install(&shard, received).await?;
+        Ok(pb::InstallSnapshotResponse { vote: Some(vote_to_pb(&vote)) })
+    }
+}
+
+/// Brings a replica up to the snapshot's last entry. Returns the replica's vote.
+async fn install(shard: &Shard, Received { vote, meta, directory, .. }: Received) -> Result<Vote, Status> {
+    let (group, last) = (shard.group(), meta.last_log_id);
+    let last_index = last.map_or(0, |last| last.index);
+    let in_log = group.with_raft_state(move |state| state.log_ids.get(last_index)).await.map_err(stopped)?;
+    let applied_next = shard.applied_next();
+    if in_log.is_some() && in_log == last {
+        // The entries have arrived after all. If openraft installed the snapshot now, it would not apply the entries after it until the
+        // leader appends another one. The snapshot proves that its entries are committed, and once openraft knows that, it skips the files.
+        metrics::counter!("cirrus_snapshots_skipped_total").increment(1);
+        let commit = AppendRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
+        group.append_entries(commit).await.map_err(stopped)?;
+    } else if last_index + 1 < applied_next {
+        // The snapshot is older than this replica's state, and not part of its log: a majority has lost acknowledged entries.
+        let problem =
+            format!("the leader's snapshot ends at entry {last_index}, this replica has applied {}", applied_next - 1);
+        tracing::error!(
+            shard = shard.id(),
+            problem,
+            "other nodes lost acknowledged data, and this replica keeps its own"
+        );
+        return Err(Status::failed_precondition(problem));
+    }
+    let snapshot = Snapshot { meta, snapshot: SnapshotSource::Received(directory) };
+    Ok(group.install_full_snapshot(vote, snapshot).await.map_err(stopped)?.vote)
+}
+
+fn stopped(error: impl std::fmt::Display) -> Status {
+    Status::unavailable(error.to_string())
+}
