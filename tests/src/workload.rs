@@ -44,6 +44,8 @@ pub enum Access {
 pub struct Mix {
     /// Linearizable reads.
     pub get: u32,
+    /// Reads under the leader's lease, which are linearizable if all clocks run at the same rate.
+    pub lease_get: u32,
     /// Puts of unique values.
     pub put: u32,
     /// Deletes.
@@ -57,10 +59,10 @@ pub struct Mix {
 }
 
 impl Mix {
-    /// A mix of all operations.
-    pub const ALL: Mix = Mix { get: 8, put: 4, delete: 1, cas: 3, increment: 2, call: 2 };
+    /// A mix of all operations that do not depend on clocks.
+    pub const ALL: Mix = Mix { get: 8, lease_get: 0, put: 4, delete: 1, cas: 3, increment: 2, call: 2 };
     /// Puts and reads in equal numbers.
-    pub const GET_PUT: Mix = Mix { get: 1, put: 1, delete: 0, cas: 0, increment: 0, call: 0 };
+    pub const GET_PUT: Mix = Mix { get: 1, lease_get: 0, put: 1, delete: 0, cas: 0, increment: 0, call: 0 };
 }
 
 /// The number of clients, their keys and their operations.
@@ -166,6 +168,16 @@ impl Running {
     }
 }
 
+/// The kind of request that performs an operation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Method {
+    Plain,
+    /// A procedure call instead of an `Increment`.
+    Call,
+    /// A `LEASE` read instead of a `LINEARIZABLE` one.
+    Lease,
+}
+
 struct OneClient {
     client: usize,
     workload: Workload,
@@ -182,9 +194,9 @@ impl OneClient {
         while !*stopped.borrow() {
             let chosen = rand::rng().random_range(0..self.workload.keys.len());
             let key = self.workload.keys[chosen].clone();
-            let (operation, call) = self.draw();
+            let (operation, method) = self.draw();
             let invocation = self.recorder.invoke(self.client, &key, operation);
-            let ending = self.perform(&key, operation, call).await;
+            let ending = self.perform(&key, operation, method).await;
             self.recorder.finish(invocation, ending);
             let mut pause = self.workload.pause;
             match ending {
@@ -201,40 +213,44 @@ impl OneClient {
         }
     }
 
-    /// Chooses the next operation. The second value is true if an addition should be a procedure call instead of an `Increment`.
-    fn draw(&mut self) -> (Operation, bool) {
-        let Mix { get, put, delete, cas, increment, call } = self.workload.mix;
-        let mut number = rand::rng().random_range(0..get + put + delete + cas + increment + call);
+    /// Chooses the next operation.
+    fn draw(&mut self) -> (Operation, Method) {
+        let Mix { get, lease_get, put, delete, cas, increment, call } = self.workload.mix;
+        let mut number = rand::rng().random_range(0..get + lease_get + put + delete + cas + increment + call);
         let mut below = |weight: u32| {
             let drawn = number < weight;
             number = number.wrapping_sub(if drawn { 0 } else { weight });
             drawn
         };
         if below(get) {
-            return (Operation::Get, false);
+            return (Operation::Get, Method::Plain);
+        }
+        if below(lease_get) {
+            return (Operation::Get, Method::Lease);
         }
         if below(delete) {
-            return (Operation::Delete, false);
+            return (Operation::Delete, Method::Plain);
         }
         if below(increment) {
-            return (Operation::Add(rand::rng().random_range(1..10)), false);
+            return (Operation::Add(rand::rng().random_range(1..10)), Method::Plain);
         }
         if below(call) {
-            return (Operation::Add(rand::rng().random_range(1..10)), true);
+            return (Operation::Add(rand::rng().random_range(1..10)), Method::Call);
         }
         self.next_value += 1000;
         match below(put) {
-            true => (Operation::Put(self.next_value), false),
-            false => (Operation::Cas { expected: self.last_seen, new: self.next_value }, false),
+            true => (Operation::Put(self.next_value), Method::Plain),
+            false => (Operation::Cas { expected: self.last_seen, new: self.next_value }, Method::Plain),
         }
     }
 
-    async fn perform(&self, key: &str, operation: Operation, call: bool) -> Ending {
+    async fn perform(&self, key: &str, operation: Operation, method: Method) -> Ending {
         match &self.access {
             Access::Nodes(nodes) => {
                 let node = &nodes[self.next_node % nodes.len()];
                 let answer = match operation {
-                    Operation::Add(delta) if call => call_on_node(node, key, delta).await,
+                    Operation::Add(delta) if method == Method::Call => call_on_node(node, key, delta).await,
+                    Operation::Get if method == Method::Lease => get_on_node(node, key, ReadConsistency::Lease).await,
                     _ => perform_on_node(node, key, operation).await,
                 };
                 match answer {
@@ -243,7 +259,7 @@ impl OneClient {
                     Err(_) => Ending::Unknown,
                 }
             }
-            Access::Client(client) => match perform_by_client(client, key, operation, call).await {
+            Access::Client(client) => match perform_by_client(client, key, operation, method).await {
                 Ok(outcome) => Ending::Answered(outcome),
                 Err(error) if error.outcome_unknown => Ending::Unknown,
                 // This includes failed reads, which the history does not need.
@@ -259,10 +275,7 @@ impl OneClient {
 /// The error from the node or the connection.
 pub async fn perform_on_node(node: &NodeClient, key: &str, operation: Operation) -> Result<Outcome, Status> {
     Ok(match operation {
-        Operation::Get => {
-            let found = node.get(key, ReadConsistency::Linearizable).await?;
-            Outcome::Value(value_of(found.found, &found.value))
-        }
+        Operation::Get => get_on_node(node, key, ReadConsistency::Linearizable).await?,
         Operation::Put(value) => {
             node.put(key, value.to_string()).await?;
             Outcome::Stored
@@ -275,6 +288,11 @@ pub async fn perform_on_node(node: &NodeClient, key: &str, operation: Operation)
     })
 }
 
+async fn get_on_node(node: &NodeClient, key: &str, consistency: ReadConsistency) -> Result<Outcome, Status> {
+    let found = node.get(key, consistency).await?;
+    Ok(Outcome::Value(value_of(found.found, &found.value)))
+}
+
 async fn call_on_node(node: &NodeClient, key: &str, delta: i64) -> Result<Outcome, Status> {
     Ok(Outcome::Sum(number(&node.call(COUNTER_PROCEDURE, key, &[&delta.to_string()]).await?)))
 }
@@ -283,12 +301,16 @@ async fn perform_by_client(
     client: &Client,
     key: &str,
     operation: Operation,
-    call: bool,
+    method: Method,
 ) -> Result<Outcome, ClientError> {
     let key_bytes = bytes::Bytes::copy_from_slice(key.as_bytes());
     Ok(match operation {
         Operation::Get => {
-            let found = client.get_with(GetRequest { key: key_bytes, ..GetRequest::default() }).await?;
+            let mut request = GetRequest { key: key_bytes, ..GetRequest::default() };
+            if method == Method::Lease {
+                request.set_consistency(ReadConsistency::Lease);
+            }
+            let found = client.get_with(request).await?;
             Outcome::Value(value_of(found.found, &found.value))
         }
         Operation::Put(value) => {
@@ -300,7 +322,7 @@ async fn perform_by_client(
         Operation::Delete => Outcome::Deleted(
             client.delete_with(DeleteRequest { key: key_bytes, ..DeleteRequest::default() }).await?.deleted,
         ),
-        Operation::Add(delta) if call => {
+        Operation::Add(delta) if method == Method::Call => {
             let args = vec![delta.to_string().into()];
             let procedure = COUNTER_PROCEDURE.to_owned();
             let called =

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::faults::FaultKind;
-use crate::observer::{self, Observer};
+use crate::observer::Observer;
 use crate::output;
 use crate::world::Outcome;
 
@@ -27,20 +27,24 @@ pub(crate) const TRACE: &str = "CIRRUS_SIMULATOR_TRACE";
 /// and counts as failed.
 const CPU_SECONDS_MAX: u64 = 300;
 
+/// One in this many seeds runs twice, to check that it repeats exactly.
+const REPEAT_EVERY: u64 = 100;
+
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total` is not among them: openraft already
 /// refuses the proposals of a deposed leader, so that its fence is only a second barrier.
-const RARE_PATHS: [(&str, &str); 11] = [
+const RARE_PATHS: [(&str, &str); 12] = [
     ("cirrus_group_failures_total", "groups that failed"),
     ("cirrus_log_failures_total", "logs that failed"),
     ("cirrus_replicas_lost_total", "replicas whose data was unusable"),
     ("cirrus_state_installs_total", "installed snapshots"),
+    ("cirrus_snapshots_skipped_total", "snapshots that came too late"),
     ("cirrus_followers_left_behind_total", "followers that were left behind"),
     ("cirrus_log_disk_reads_total", "reads of the log from disk"),
     ("cirrus_state_write_stalls_total", "waits for a full buffer of a state"),
     ("cirrus_expired_total", "values and sessions that expired"),
     ("refused_late_repetitions", "repeated requests that came too late"),
     ("refused_DISK_FULL", "requests without space on the disks"),
-    ("refused_NO_LEADER", "requests without a leader"),
+    ("refused_NO_LEADER", "writes that found no leader in time"),
 ];
 
 /// The format of the report.
@@ -64,6 +68,12 @@ struct RunResult {
     counters: BTreeMap<String, u64>,
 }
 
+impl RunResult {
+    fn summary(&self) -> String {
+        format!("{} operations, trace {}", self.operations, self.trace)
+    }
+}
+
 /// Many runs.
 pub(crate) struct Campaign {
     pub(crate) from: u64,
@@ -83,8 +93,6 @@ struct Report {
     fewest_faults: u64,
     faults: BTreeMap<String, u64>,
     rare_paths: BTreeMap<String, u64>,
-    /// The number of histories for which the checker found neither a legal order nor proof that there is none.
-    undecided_histories: u64,
     violations: BTreeMap<u64, String>,
 }
 
@@ -119,7 +127,7 @@ pub(crate) fn print_result(seed: u64, outcome: &Outcome, observer: &Observer) ->
             Some(violation) => format!("FAILED: {violation}"),
             None => "No promise was broken.".to_owned(),
         };
-        output::line(&format!("\n{} operations, trace {}\n{verdict}", result.operations, result.trace));
+        output::line(&format!("\n{}\n{verdict}", result.summary()));
     }
     Ok(if outcome.violation.is_some() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
@@ -148,8 +156,21 @@ pub(crate) fn repeat(arguments: &[String]) -> Result<ExitCode> {
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+/// Repeats a run as `--seed` does. If its trace differs, adds this to the result as a violation.
+fn check_repetition(mut result: RunResult, seconds: u64) -> Result<RunResult> {
+    let output = child(&arguments_of(result.seed, seconds)).env(TRACE, "1").stdin(Stdio::null()).output()?;
+    if !String::from_utf8_lossy(&output.stdout).contains(&result.summary()) {
+        result.violation.get_or_insert_with(|| "the same seed gave two different runs".to_owned());
+    }
+    Ok(result)
+}
+
+fn arguments_of(seed: u64, seconds: u64) -> Vec<String> {
+    vec!["--seed".to_owned(), seed.to_string(), "--seconds".to_owned(), seconds.to_string()]
+}
+
 fn run_one(seed: u64, seconds: u64, faults: Option<&[usize]>) -> Result<RunResult> {
-    let mut arguments = vec!["--seed".to_owned(), seed.to_string(), "--seconds".to_owned(), seconds.to_string()];
+    let mut arguments = arguments_of(seed, seconds);
     if let Some(faults) = faults {
         arguments.push("--faults".to_owned());
         arguments.extend(faults.iter().map(ToString::to_string));
@@ -184,7 +205,11 @@ impl Campaign {
                             return;
                         }
                         let seed = self.from + nth;
-                        let result = run_one(seed, self.seconds, None);
+                        let mut result = run_one(seed, self.seconds, None);
+                        // A single run is usually a long one, and is not repeated.
+                        if nth % REPEAT_EVERY == 1 {
+                            result = result.and_then(|result| check_repetition(result, self.seconds));
+                        }
                         let mut report = report.lock();
                         report.add(seed, result);
                         show_progress(&report, self.seeds);
@@ -217,7 +242,7 @@ fn show_progress(report: &Report, seeds: u64) {
 
 /// Finds a small set of faults with which the seed still fails: leaves out one part of the faults after the other.
 fn shrink(seed: u64, seconds: u64) -> Option<Vec<usize>> {
-    // A run that ends without a result has failed, too. It does not say how many faults were planned.
+    // A run that ends without a result cannot be shrunk, since the number of its faults is unknown.
     let first = run_one(seed, seconds, None).ok()?;
     let fails = |faults: &[usize]| run_one(seed, seconds, Some(faults)).is_ok_and(|result| result.violation.is_some());
     let planned = first.planned_faults;
@@ -259,7 +284,6 @@ impl Report {
         for (counter, name) in RARE_PATHS {
             *self.rare_paths.entry(name.to_owned()).or_default() += result.counters.get(counter).copied().unwrap_or(0);
         }
-        self.undecided_histories += result.counters.get(observer::UNDECIDED).copied().unwrap_or(0);
         if let Some(violation) = result.violation {
             self.violations.insert(seed, violation);
         }
@@ -273,7 +297,7 @@ impl Report {
         }
         output::line(&format!("\n{table}\n"));
         let mut table = Table::new();
-        table.load_preset(presets::NOTHING).set_header(["rare path", "times"]);
+        table.load_preset(presets::NOTHING).set_header(["rare path (0: not tested)", "times"]);
         for (name, count) in &self.rare_paths {
             table.add_row([name.clone(), count.to_string()]);
         }
@@ -288,9 +312,6 @@ impl Report {
             self.simulated_seconds / 3600.0,
             self.seconds,
         ));
-        if self.undecided_histories > 0 {
-            output::line(&format!("{} histories were too long for the checker", self.undecided_histories));
-        }
         for (seed, violation) in &self.violations {
             let short: String = violation.chars().take(600).collect();
             output::line(&format!("seed {seed} FAILED: {short}"));

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use crate::randomness::Dice;
 use crate::time;
 
-/// The error of an fsync that fails on purpose.
+/// The error of an operation that fails on purpose.
 pub(crate) const DISK_ERROR: &str = "the disk reports an error";
 const SECTOR_BYTES: usize = 512;
 const TOTAL_BYTES: u64 = 1 << 30;
@@ -149,7 +149,18 @@ impl SimulatedDisk {
     /// The process is about to die. A few of its operations may still succeed.
     pub(crate) fn begin_crash(&self) {
         let mut state = self.0.lock();
-        state.operations_left = Some(if state.dice.once_in(2) { 0 } else { state.dice.within(0..=12) });
+        let left = if state.dice.once_in(2) { 0 } else { state.dice.within(0..=12) };
+        state.operations_left = Some(left.min(state.operations_left.unwrap_or(u64::MAX)));
+    }
+
+    /// Lets only this many further operations of the running process succeed. `None`: all.
+    pub(crate) fn stop_after(&self, operations: Option<u64>) {
+        self.0.lock().operations_left = operations;
+    }
+
+    /// Whether all further operations of the running process fail.
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.0.lock().operations_left == Some(0)
     }
 
     /// Ends the process. A power cut also loses a part of what was not synced.
@@ -273,7 +284,7 @@ impl Mounted {
     fn operate<T>(&self, operation: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.disk.0.lock();
         if state.process != self.process || state.operations_left == Some(0) {
-            return Err(io::Error::other("the machine is off"));
+            return Err(io::Error::other(DISK_ERROR));
         }
         if let Some(left) = &mut state.operations_left {
             *left -= 1;
@@ -429,7 +440,7 @@ impl DiskFile for OpenFile {
                 // The process dies while it writes.
                 let written = state.dice.within(0..=bytes.len() as u64) as usize;
                 contents.write(&bytes[..written], offset as usize);
-                return Err(io::Error::other("the machine is off"));
+                return Err(io::Error::other(DISK_ERROR));
             }
             contents.write(bytes, offset as usize);
             Ok(())

@@ -1,4 +1,5 @@
-//! Stores values that expire, and checks that each one is there until its time has passed, and never after that.
+//! Stores values that expire, and checks that each one is there until its time has passed, disappears soon afterwards, and never
+//! comes back.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,7 +14,8 @@ use crate::observer::count_refusal;
 use crate::scenario::Progress;
 use crate::time::now;
 
-/// By how much a value may expire too early or too late: the clocks of two leaders may differ from the right time by half a second each.
+/// By how much a value may expire too early or too late: the clocks of two leaders may differ from the median by half a second each,
+/// and their readings of the median are inexact on a slow network.
 const TOLERANCE: Duration = Duration::from_secs(2);
 
 /// If there is no answer for longer than this, the shard was not available.

@@ -1,9 +1,13 @@
 //! The faults of a run. They are planned before the run begins, so that a run can be repeated without some of them.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::time::Duration;
 
 use crate::randomness::Dice;
+
+/// The name of [`FaultKind::InterruptedDisk`].
+pub(crate) const INTERRUPTED_DISK: &str = "crash during disk work";
 
 /// A fault, and when it happens.
 #[derive(Clone, Debug)]
@@ -14,6 +18,23 @@ pub(crate) struct Fault {
     pub(crate) lasts: Duration,
 }
 
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Fault { kind, lasts, .. } = self;
+        write!(f, "{} ({kind:?})", kind.name())?;
+        match kind {
+            FaultKind::Reset { .. } => Ok(()),
+            FaultKind::InterruptedDisk { .. } | FaultKind::FailedSync { .. } => {
+                write!(f, ", once the node uses its disk")
+            }
+            FaultKind::FlippedBit { .. } | FaultKind::LostDisk { .. } => {
+                write!(f, ", and the node is off for {lasts:?}")
+            }
+            _ => write!(f, " for {lasts:?}"),
+        }
+    }
+}
+
 /// What goes wrong. Nodes are counted from 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum FaultKind {
@@ -21,6 +42,9 @@ pub(crate) enum FaultKind {
     Kill { node: usize },
     /// Machines lose their power, and with it everything that was not synced.
     PowerCut { nodes: BTreeSet<usize> },
+    /// A node's disk stops in the middle of its work, after this many further operations. The process runs for another moment, in which it
+    /// can still send messages. Then it is killed, or its machine loses power.
+    InterruptedDisk { node: usize, operations: u64, loses_power: bool },
     /// A node's process does not run for a while, although its machine does.
     Pause { node: usize },
     /// The hosts in the set do not reach the others. If `one_way` is set, the others still reach them. Host 0 has the clients.
@@ -49,6 +73,7 @@ impl FaultKind {
         match self {
             FaultKind::Kill { .. } => "killed process",
             FaultKind::PowerCut { .. } => "power cut",
+            FaultKind::InterruptedDisk { .. } => INTERRUPTED_DISK,
             FaultKind::Pause { .. } => "paused process",
             FaultKind::Partition { one_way: false, .. } => "partition",
             FaultKind::Partition { one_way: true, .. } => "one-way partition",
@@ -64,7 +89,8 @@ impl FaultKind {
     }
 
     /// All names of faults.
-    pub(crate) const NAMES: [&str; 13] = [
+    pub(crate) const NAMES: [&str; 14] = [
+        INTERRUPTED_DISK,
         "killed process",
         "power cut",
         "paused process",
@@ -95,6 +121,7 @@ pub(crate) fn plan(dice: &mut Dice, nodes: usize, from: Duration, to: Duration) 
         let kind = draw(dice, nodes);
         let lasts_ms = match kind {
             FaultKind::Kill { .. } | FaultKind::PowerCut { .. } if dice.once_in(2) => dice.within(5..=300),
+            FaultKind::WrongClock { .. } => 2 * dice.within(100..=10_000),
             FaultKind::HungDisk { .. } => dice.within(100..=8_000),
             FaultKind::Pause { .. } if dice.once_in(4) => dice.within(10_000..=30_000),
             _ => dice.within(100..=10_000),
@@ -114,7 +141,7 @@ fn draw(dice: &mut Dice, nodes: usize) -> FaultKind {
             }
         }
     };
-    match dice.within(1..=24) {
+    match dice.within(1..=26) {
         1..=4 => FaultKind::Kill { node },
         5 => FaultKind::PowerCut { nodes: (1..=nodes).collect() },
         6 => FaultKind::PowerCut { nodes: BTreeSet::from([node]) },
@@ -131,6 +158,7 @@ fn draw(dice: &mut Dice, nodes: usize) -> FaultKind {
         19 | 20 => FaultKind::HungDisk { node },
         21 => FaultKind::FullDisk { node, free_mib: dice.within(4..=80) },
         22 => FaultKind::FlippedBit { node },
+        23 | 24 => FaultKind::InterruptedDisk { node, operations: dice.within(1..=100), loses_power: !dice.once_in(3) },
         _ => FaultKind::LostDisk { node },
     }
 }

@@ -3,6 +3,7 @@
 //! Each process has a tokio runtime of its own, on the thread of the simulation. Its clock is paused, so time only passes when the world
 //! lets the process run. When a process dies, its runtime is dropped, and with it everything that the process was doing.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
@@ -123,6 +124,8 @@ pub(crate) struct NodeHost {
     /// How far the machine's clock is ahead, in milliseconds.
     pub(crate) clock_ahead_ms: Arc<AtomicI64>,
     started: Arc<Mutex<Started>>,
+    /// For each shard, the term that the node's voter had reported as durable when the node crashed.
+    durable_terms: BTreeMap<u32, u64>,
     settings: Settings,
 }
 
@@ -139,6 +142,7 @@ impl NodeHost {
             process: None,
             clock_ahead_ms: Arc::default(),
             started: Arc::default(),
+            durable_terms: BTreeMap::new(),
             settings,
         }
     }
@@ -170,6 +174,7 @@ impl NodeHost {
         let settings = self.settings.clone();
         let started = Arc::new(Mutex::new(Started::Starting));
         self.started = started.clone();
+        let durable_terms = std::mem::take(&mut self.durable_terms);
         process.spawn(async move {
             let adjust = |config: &mut NodeConfig| {
                 config.timing.snapshot_log_entries = settings.snapshot_log_entries;
@@ -180,6 +185,7 @@ impl NodeHost {
             };
             let ended = match SimulatedNode::start(&config, machine, adjust).await {
                 Ok(server) => {
+                    check_votes(&server.node, &durable_terms);
                     *started.lock() = Started::Runs(server.node.clone());
                     server.serve(accepted).await
                 }
@@ -198,11 +204,21 @@ impl NodeHost {
         let Some(process) = self.process.take() else { return };
         network.leave(&address(self.id), self.id, !loses_power);
         self.disk.begin_crash();
+        if let Started::Runs(node) = self.started() {
+            let voters = node.replication().shards().into_values().filter(|shard| shard.is_established());
+            self.durable_terms = voters.map(|shard| (shard.id(), shard.leader().borrow().term)).collect();
+        }
         *self.started.lock() = Started::Starting;
         observer::set_dying(true);
         process.kill();
         observer::set_dying(false);
         self.disk.end_crash(loses_power);
+    }
+
+    /// Replaces the disk with an empty one.
+    pub(crate) fn wipe(&mut self) {
+        self.disk.wipe();
+        self.durable_terms.clear();
     }
 
     fn config(&self) -> ServerConfig {
@@ -219,5 +235,14 @@ impl NodeHost {
         config.limits.session_idle_ms = self.settings.session_idle_ms;
         config.storage.disk_reserve_mib = 64;
         config
+    }
+}
+
+/// Checks that a restarted node remembers its votes. If it did not, it could vote twice in one term, although this rarely happens.
+fn check_votes(node: &ClusterNode, durable_terms: &BTreeMap<u32, u64>) {
+    for (shard_id, shard) in node.replication().shards() {
+        if let Some(term) = durable_terms.get(&shard_id).filter(|term| shard.term() < **term) {
+            observer::fail(format!("a replica of shard {shard_id} forgot its vote in term {term}"));
+        }
     }
 }

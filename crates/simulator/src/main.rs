@@ -5,7 +5,7 @@
 //!
 //! | file | holds |
 //! | --- | --- |
-//! | `world` | the loop that lets hosts run and faults happen |
+//! | `world`, `world/injection` | the loop that lets hosts run; how faults begin and end |
 //! | `host`, `network`, `disk`, `time` | the simulated machines |
 //! | `randomness` | where all random numbers come from |
 //! | `faults` | what can go wrong, and the plan for a run |
@@ -51,7 +51,7 @@ struct Arguments {
     #[arg(long, conflicts_with = "seed")]
     from: Option<u64>,
     /// Begin no further runs after this many minutes.
-    #[arg(long, conflicts_with = "seed")]
+    #[arg(long, conflicts_with = "seed", value_parser = clap::value_parser!(u64).range(1..))]
     minutes: Option<u64>,
     /// End with the first broken promise.
     #[arg(long, conflicts_with = "seed")]
@@ -60,13 +60,13 @@ struct Arguments {
     #[arg(long, default_value_t = 60)]
     seconds: u64,
     /// Let only the faults with these numbers happen. Without a number: none.
-    #[arg(long, value_delimiter = ',', num_args = 0.., requires = "seed")]
+    #[arg(long, value_delimiter = ',', num_args = 0..)]
     faults: Option<Vec<usize>>,
     /// Also print the messages of the Raft library.
-    #[arg(long, requires = "seed")]
+    #[arg(long)]
     raft: bool,
     /// The format of the report.
-    #[arg(short, long, default_value = "table")]
+    #[arg(short, long, default_value = "table", conflicts_with = "seed")]
     output: campaign::Format,
     /// Run one seed, and print its result as JSON. This is how a campaign starts its runs.
     #[arg(long, hide = true)]
@@ -77,6 +77,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     let lasts = Duration::from_secs(arguments.seconds);
     let Some(seed) = arguments.seed else {
+        anyhow::ensure!(arguments.faults.is_none() && !arguments.raft, "--faults and --raft need --seed");
         let campaign = Campaign {
             from: arguments.from.unwrap_or_else(campaign::new_seed),
             seeds: arguments.seeds,
@@ -98,6 +99,10 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     let observer = Observer::install(prints, arguments.raft)?;
     let only = arguments.faults.map(|faults| faults.into_iter().collect::<BTreeSet<usize>>());
+    let last_wanted = only.as_ref().and_then(BTreeSet::last).copied();
     let outcome = world::run(&Plan { seed, lasts, only }, &observer)?;
+    if let Some(number) = last_wanted.filter(|number| outcome.violation.is_none() && *number >= outcome.planned) {
+        anyhow::bail!("--faults names fault {number}, but the run ended before fault {}", outcome.planned);
+    }
     campaign::print_result(seed, &outcome, &observer)
 }

@@ -16,19 +16,12 @@ use tracing_subscriber::registry::LookupSpan;
 use crate::disk::DISK_ERROR;
 use crate::time;
 
-/// The counter of histories for which the checker found neither a legal order nor proof that there is none.
-pub(crate) const UNDECIDED: &str = "simulator_undecided_histories";
-
-/// A file of openraft with an assertion that fails if a snapshot arrives while the follower still stores entries (seed 700262). Only debug
-/// builds check it, and they restart the group. The run continues, so that everything else is still checked.
-const KNOWN_ASSERTION: &str = "io_state/io_progress.rs";
-
 /// The host that runs now, for the trace. 0 stands for the clients and the world itself.
 static HOST: AtomicUsize = AtomicUsize::new(0);
 /// Whether a process is being killed. What it counts while its tasks are dropped would not happen in a real process.
 static IS_DYING: AtomicBool = AtomicBool::new(false);
-/// The first panic, or the first Raft group that failed although its disk worked. Nodes recover from most of these failures, so that
-/// nothing else reveals them.
+/// The first failure inside a node, such as a panic, or a Raft group that failed although its disk worked. Nodes recover from most of these
+/// failures, so that nothing else reveals them.
 static FAILURE: Mutex<Option<String>> = Mutex::new(None);
 
 /// Everything that was observed. Clones refer to the same data.
@@ -47,11 +40,7 @@ impl Observer {
     /// Starts to observe all code in the process. If `prints` is set, the trace goes to standard output. `sees_raft` adds all messages of
     /// openraft, which make the trace long.
     pub(crate) fn install(prints: bool, sees_raft: bool) -> anyhow::Result<Observer> {
-        std::panic::set_hook(Box::new(|panic| {
-            if panic.location().is_none_or(|location| !location.file().ends_with(KNOWN_ASSERTION)) {
-                FAILURE.lock().get_or_insert_with(|| panic.to_string());
-            }
-        }));
+        std::panic::set_hook(Box::new(|panic| fail(panic.to_string())));
         let observer = Observer(Arc::new(Seen { prints, sees_raft, ..Seen::default() }));
         metrics::set_global_recorder(observer.clone())?;
         tracing::subscriber::set_global_default(tracing_subscriber::registry().with(observer.clone()))?;
@@ -85,11 +74,21 @@ impl Observer {
         self.0.hash.load(Ordering::Relaxed)
     }
 
+    /// Returns the value of a metric's counter.
+    pub(crate) fn counter(&self, name: &str) -> u64 {
+        self.0.counters.lock().get(name).map_or(0, |value| value.load(Ordering::Relaxed))
+    }
+
     /// Returns the values of the counters, by the names of their metrics.
     pub(crate) fn counters(&self) -> BTreeMap<String, u64> {
         let counters = self.0.counters.lock();
         counters.iter().map(|(name, value)| (name.clone(), value.load(Ordering::Relaxed))).collect()
     }
+}
+
+/// Makes the run fail.
+pub(crate) fn fail(problem: String) {
+    FAILURE.lock().get_or_insert(problem);
 }
 
 /// Returns the first failure that must not happen, whatever the faults are.
@@ -152,7 +151,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Observer {
         // After a panic, the panic itself says more.
         let is_explained = text.0.contains(DISK_ERROR) || text.0.contains("failure=\"panicked\"");
         if text.0.starts_with("ERROR the group failed") && !is_explained {
-            FAILURE.lock().get_or_insert_with(|| text.0.clone());
+            fail(text.0.clone());
         }
         self.line(&text.0);
     }

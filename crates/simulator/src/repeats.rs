@@ -29,10 +29,10 @@ impl Repeated {
         ensure!(answers.iter().all(|sum| *sum == 1), "the increment of {key} was answered with {answers:?}");
         let found =
             within(Duration::from_secs(120), "a key is read", async || Ok(client.get(key.clone()).await?)).await?;
-        let most = if found.found { std::str::from_utf8(&found.value)?.parse::<i64>()? } else { 0 };
+        let count = if found.found { std::str::from_utf8(&found.value)?.parse::<i64>()? } else { 0 };
         ensure!(
-            most <= 1 && (most == 1 || answers.is_empty()),
-            "{key} was incremented {most} times, answers {answers:?}"
+            count <= 1 && (count == 1 || answers.is_empty()),
+            "{key} was incremented {count} times, answers {answers:?}"
         );
         Ok(())
     }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cirrus_client::{Client, ClientConfig};
-use cirrus_proto::v1::{MissedTicks, ScheduleProcedureRequest, VerifyOutcome};
+use cirrus_proto::routing::shard_of_key;
+use cirrus_proto::v1::{MissedTicks, ScheduleProcedureRequest, ScheduleProgress, VerifyOutcome};
 use cirrus_tests::checker::{Verdict, check};
 use cirrus_tests::history::{Ending, Operation, Outcome, Recorder};
 use cirrus_tests::replicas::verify;
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::expiry::{self, Expiring};
-use crate::observer;
+use crate::host::Settings;
 use crate::repeats::{self, Repeated};
 use crate::time;
 
@@ -50,12 +51,12 @@ pub(crate) struct Progress {
 }
 
 /// Runs the clients until the world has healed, and then checks everything.
-pub(crate) async fn run(config: ClientConfig, session_idle_ms: u64, progress: Arc<Progress>) {
-    let ended = attend(config, session_idle_ms, &progress).await;
+pub(crate) async fn run(config: ClientConfig, settings: Settings, progress: Arc<Progress>) {
+    let ended = attend(config, settings, &progress).await;
     *progress.ended.lock() = Some(ended.map_err(|error| format!("{error:#}")));
 }
 
-async fn attend(config: ClientConfig, session_idle_ms: u64, progress: &Arc<Progress>) -> Result<()> {
+async fn attend(config: ClientConfig, settings: Settings, progress: &Arc<Progress>) -> Result<()> {
     let client = within(PATIENCE, "a client connects", async || Ok(Client::connect(config.clone()).await?)).await?;
     let upload = async |name: &str, source: &str| {
         within(PATIENCE, "a library is uploaded", async || {
@@ -75,6 +76,7 @@ async fn attend(config: ClientConfig, session_idle_ms: u64, progress: &Arc<Progr
     };
     within(PATIENCE, "a schedule is created", async || Ok(client.schedule_procedure(schedule.clone()).await?)).await?;
 
+    let session_idle_ms = settings.session_idle_ms;
     let expiring: Vec<_> = (0..2).map(|nth| tokio::spawn(expiry::run(client.clone(), nth, progress.clone()))).collect();
     let repeated: Vec<_> = (0..2)
         .map(|nth| tokio::spawn(repeats::run(client.clone(), config.clone(), nth, session_idle_ms, progress.clone())))
@@ -84,13 +86,15 @@ async fn attend(config: ClientConfig, session_idle_ms: u64, progress: &Arc<Progr
     while !progress.is_healed.load(Ordering::Relaxed) {
         rounds.push(round(&client, rounds.len(), progress).await?);
     }
+    // This comes first, since differences in sessions and in values with a time to live disappear by themselves.
+    check_replicas(&client, settings.nodes.min(3)).await?;
+    check_writes(&client, settings.shards).await?;
     for (keys, recorder) in rounds {
         read_all(&client, &keys, &recorder).await?;
         match check(&recorder.history()) {
             Verdict::Linearizable => {}
             Verdict::Violated(violation) => bail!("the history is not linearizable: {violation:?}"),
-            // Such a history is neither right nor wrong. The report counts it.
-            Verdict::Undecided(_) => metrics::counter!(observer::UNDECIDED).increment(1),
+            Verdict::Undecided(longest) => bail!("the checker found no legal order in time: {longest:?}"),
         }
     }
     for expiring in expiring {
@@ -101,22 +105,41 @@ async fn attend(config: ClientConfig, session_idle_ms: u64, progress: &Arc<Progr
             Repeated::check(&repeated, &client).await?;
         }
     }
-    check_schedule(&client).await?;
-    let replicas_min = config.endpoints.len().min(3);
-    within(PATIENCE, "all replicas are identical", async || {
-        for shard in verify(&client, Vec::new()).await? {
-            let is_complete = shard.replicas.len() >= replicas_min;
-            ensure!(is_complete && shard.outcome() == VerifyOutcome::Identical, "shard {}: {shard:?}", shard.shard_id);
+    check_schedule(&client).await
+}
+
+/// Checks that all replicas have the same data. Repeats a comparison only if replicas were missing.
+async fn check_replicas(client: &Client, replicas_min: usize) -> Result<()> {
+    let different = within(PATIENCE, "all replicas are compared", async || {
+        let shards = verify(client, Vec::new()).await?;
+        if let Some(different) = shards.iter().find(|shard| shard.outcome() == VerifyOutcome::Different) {
+            return Ok(Some(different.clone()));
         }
-        Ok(())
+        for shard in shards {
+            ensure!(shard.replicas.len() >= replicas_min && shard.outcome() == VerifyOutcome::Identical, "{shard:?}");
+        }
+        Ok(None)
     })
-    .await
+    .await?;
+    different.map_or(Ok(()), |shard| bail!("the replicas differ: {shard:?}"))
+}
+
+/// Checks that every shard accepts new data again.
+async fn check_writes(client: &Client, shard_count: u32) -> Result<()> {
+    for shard_id in 1..=shard_count {
+        let mut keys = (0..u32::MAX).map(|nth| format!("last-{nth}"));
+        let key = keys.find(|key| shard_of_key(key.as_bytes(), shard_count) == shard_id).context("a key")?;
+        let what = format!("shard {shard_id} accepts a write");
+        within(PATIENCE, &what, async || Ok(client.put(key.clone(), "value").await?)).await?;
+    }
+    Ok(())
 }
 
 /// Lets the clients work with new keys until the round is over or the world has healed. Returns the keys, and what happened to them.
 async fn round(client: &Client, number: usize, progress: &Progress) -> Result<(Vec<String>, Arc<Recorder>)> {
     let keys: Vec<String> = (0..8).map(|nth| format!("key{nth}-{number}")).collect();
-    let workload = Workload { clients: 6, keys: keys.clone(), mix: Mix::ALL, pause: Duration::from_millis(150) };
+    let mix = Mix { get: 5, lease_get: 3, ..Mix::ALL };
+    let workload = Workload { clients: 6, keys: keys.clone(), mix, pause: Duration::from_millis(150) };
     let running = workload.start(Access::Client(client.clone()));
     let before = progress.operations.load(Ordering::Relaxed);
     let count = |recorder: &Recorder| progress.operations.store(before + recorder.counts().0, Ordering::Relaxed);
@@ -156,8 +179,7 @@ async fn read_all(client: &Client, keys: &[String], recorder: &Recorder) -> Resu
 async fn check_schedule(client: &Client) -> Result<()> {
     let clock = time::clock(Arc::default());
     let caught_up = within(PATIENCE, "the schedule has caught up", async || {
-        let status = client.list_schedules().await?.schedules.pop().context("there is no schedule")?;
-        let progress = status.progress.context("its shard did not report its progress")?;
+        let progress = schedule_progress(client).await?;
         let due_ms = progress.last_run.as_ref().context("it never ran")?.due_at_ms;
         ensure!(due_ms + LATE_MAX_MS >= clock.now_ms(), "its last tick was due at {due_ms}");
         Ok(progress)
@@ -165,15 +187,20 @@ async fn check_schedule(client: &Client) -> Result<()> {
     .await?;
     let last = caught_up.last_run.as_ref().map_or(0, |run| run.tick);
     ensure!(caught_up.runs == last && caught_up.skipped == 0 && caught_up.failures == 0, "{caught_up:?}");
-    let deleted = within(PATIENCE, "the schedule is deleted", async || {
-        let progress = client.delete_schedule("ticks").await?.progress;
-        progress.context("its shard did not report its progress")
+    // The count is exact if no tick runs while it is read.
+    let (runs, counted) = within(PATIENCE, "the count is read between two ticks", async || {
+        let runs = schedule_progress(client).await?.runs;
+        let counted: u64 = std::str::from_utf8(&client.get("{ticks}ticks").await?.value)?.parse()?;
+        ensure!(schedule_progress(client).await?.runs == runs, "another tick ran");
+        Ok((runs, counted))
     })
-    .await;
-    // A repeated deletion finds nothing, so the number of runs is unknown.
-    let Ok(progress) = deleted else { return Ok(()) };
-    let ticks = within(PATIENCE, "the ticks are read", async || Ok(client.get("{ticks}ticks").await?)).await?;
-    let counted: u64 = std::str::from_utf8(&ticks.value)?.parse().unwrap_or(0);
-    ensure!(counted == progress.runs, "the schedule ran {} times, and its procedure {counted} times", progress.runs);
+    .await?;
+    ensure!(counted == runs, "the schedule ran {runs} times, and its procedure {counted} times");
+    within(PATIENCE, "the schedule is deleted", async || Ok(client.delete_schedule("ticks").await?)).await?;
     Ok(())
+}
+
+async fn schedule_progress(client: &Client) -> Result<ScheduleProgress> {
+    let status = client.list_schedules().await?.schedules.pop().context("there is no schedule")?;
+    status.progress.context("its shard did not report its progress")
 }

@@ -1,5 +1,7 @@
 //! The simulated world: lets the hosts run one after the other, and makes things go wrong as planned.
 
+mod injection;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,8 +10,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use cirrus_client::ClientConfig;
 
+use self::injection::{Condition, Later};
 use crate::disk::DISK_ERROR;
-use crate::faults::{Fault, FaultKind, plan};
+use crate::faults::plan;
 use crate::host::{NodeHost, Process, Settings, Started, address};
 use crate::network::Network;
 use crate::observer::{self, Observer};
@@ -23,8 +26,6 @@ const STEP: Duration = Duration::from_millis(2);
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a process that failed is down, until somebody or something starts it again.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// How long the other nodes may take to notice that a clock was set right.
-const CLOCK_SETTLE: Duration = Duration::from_secs(10);
 /// How long the cluster may take to begin, and to recover after all faults have ended.
 const PATIENCE: Duration = Duration::from_secs(300);
 
@@ -55,22 +56,6 @@ pub(crate) struct Outcome {
     pub(crate) planned: usize,
 }
 
-/// A step that is due later.
-enum Later {
-    Start(usize),
-    Resume(usize),
-    End(Condition),
-}
-
-/// Something that stays wrong until it is put right. If it happens again in the meantime, the later end counts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Condition {
-    Partition,
-    SlowNetwork,
-    WrongClock(usize),
-    FullDisk(usize),
-}
-
 struct World {
     settings: Settings,
     network: Network,
@@ -80,13 +65,18 @@ struct World {
     progress: Arc<Progress>,
     /// By the time when they are due, and the order in which they were planned.
     later: BTreeMap<(Duration, u64), Later>,
-    planned: u64,
+    /// The number of the last step that was planned for later.
+    last_step: u64,
     /// The step that ends each condition.
     conditions: BTreeMap<Condition, u64>,
     /// Nodes whose processes are paused.
     paused: BTreeSet<usize>,
     /// Nodes whose processes must catch up with the time that passed while they were paused.
     jumping: BTreeSet<usize>,
+    /// Nodes that crash as soon as their disk stops, and whether they lose power.
+    doomed: BTreeMap<usize, bool>,
+    /// The number of replicas that have lost their data so far.
+    lost_replicas: u64,
     /// Nodes whose disk was damaged on purpose, so that they may refuse to start.
     damaged: BTreeSet<usize>,
     /// Until when the other nodes may believe a node's clock, although it is or was wrong.
@@ -112,10 +102,12 @@ pub(crate) fn run(plan_of_run: &Plan, observer: &Observer) -> Result<Outcome> {
         nodes,
         progress: Arc::default(),
         later: BTreeMap::new(),
-        planned: 0,
+        last_step: 0,
         conditions: BTreeMap::new(),
         paused: BTreeSet::new(),
         jumping: BTreeSet::new(),
+        doomed: BTreeMap::new(),
+        lost_replicas: 0,
         damaged: BTreeSet::new(),
         wrong_clocks: BTreeMap::new(),
         leaders: BTreeMap::new(),
@@ -144,7 +136,7 @@ impl World {
             timeout: Duration::from_secs(5),
             ..ClientConfig::new(endpoints)
         };
-        self.clients.spawn(scenario::run(config, self.settings.session_idle_ms, self.progress.clone()));
+        self.clients.spawn(scenario::run(config, self.settings.clone(), self.progress.clone()));
         self.run_until("the cluster is ready", PATIENCE, |world| world.progress.is_ready.load(Ordering::Relaxed))?;
 
         let begins = time::now();
@@ -171,7 +163,9 @@ impl World {
             world.progress.operations.load(Ordering::Relaxed) >= OPERATIONS_MIN
         })?;
         self.progress.is_healed.store(true, Ordering::Relaxed);
-        self.run_until("the clients are done", PATIENCE * 4, |world| world.progress.ended.lock().is_some())?;
+        self.run_until("the clients are done", PATIENCE * 4 + plan_of_run.lasts / 10, |world| {
+            world.progress.ended.lock().is_some()
+        })?;
         let ended = self.progress.ended.lock().take();
         ended.context("the clients are done")?.map_err(anyhow::Error::msg)
     }
@@ -218,6 +212,7 @@ impl World {
         time::disk_hangs_until(Duration::ZERO);
         self.clients.run(now, false);
         time::set(now);
+        self.crash_doomed();
         while let Some(entry) = self.later.first_entry().filter(|entry| entry.key().0 <= now) {
             let ((_, number), later) = entry.remove_entry();
             self.happens_later(number, later)?;
@@ -228,8 +223,10 @@ impl World {
         Ok(())
     }
 
-    /// Checks that no shard has two leaders in one term, and starts failed nodes again.
+    /// Checks that no shard has two leaders in one term and that no replica loses its data without a reason. Starts failed nodes again.
     fn look(&mut self) -> Result<()> {
+        let before = std::mem::replace(&mut self.lost_replicas, self.observer.counter("cirrus_replicas_lost_total"));
+        ensure!(self.lost_replicas == before || !self.damaged.is_empty(), "a replica lost its data on a sound disk");
         for index in 0..self.nodes.len() {
             let id = self.nodes[index].id;
             let problem = match self.nodes[index].started() {
@@ -250,7 +247,7 @@ impl World {
                             );
                         }
                     }
-                    if self.nodes[index].not_ready().is_none() {
+                    if self.damaged.contains(&id) && self.nodes[index].not_ready().is_none() {
                         self.damaged.remove(&id);
                     }
                     // If the node cannot go on, its supervisor starts it again.
@@ -261,10 +258,10 @@ impl World {
                 let is_expected = self.damaged.contains(&id) || problem.contains(DISK_ERROR);
                 ensure!(is_expected, "node {id} cannot go on: {problem}");
                 self.observer.line(&format!("node {id} failed and starts again: {problem}"));
-                self.nodes[index].crash(&self.network, false);
+                self.crash(id, false);
                 if !problem.contains(DISK_ERROR) && self.damaged.remove(&id) {
                     // What the error says: remove the data, so that the other nodes fill it again.
-                    self.nodes[index].disk.wipe();
+                    self.nodes[index].wipe();
                 }
                 self.do_later(RESTART_DELAY, Later::Start(id));
             }
@@ -289,168 +286,9 @@ impl World {
             self.observer.run_as(CLIENTS);
             self.paused.remove(&id);
             self.jumping.remove(&id);
+            self.doomed.remove(&id);
         }
         runs
-    }
-
-    fn do_later(&mut self, delay: Duration, later: Later) {
-        self.planned += 1;
-        if let Later::End(condition) = &later {
-            self.conditions.insert(*condition, self.planned);
-        }
-        self.later.insert((time::now() + delay, self.planned), later);
-    }
-
-    fn happens_later(&mut self, number: u64, later: Later) -> Result<()> {
-        match later {
-            Later::Start(id) => {
-                self.observer.line(&format!("node {id} starts"));
-                self.start(id)?;
-            }
-            Later::Resume(id) => {
-                if self.paused.remove(&id) {
-                    self.observer.line(&format!("node {id} resumes"));
-                    self.jumping.insert(id);
-                }
-            }
-            Later::End(condition) if self.conditions.get(&condition) == Some(&number) => {
-                self.observer.line(&format!("ends: {condition:?}"));
-                match condition {
-                    Condition::Partition => self.network.cut(BTreeSet::new()),
-                    Condition::SlowNetwork => self.network.slow_down(None),
-                    Condition::WrongClock(id) => self.nodes[id - 1].clock_ahead_ms.store(0, Ordering::Relaxed),
-                    Condition::FullDisk(id) => self.nodes[id - 1].disk.leave_free(None),
-                }
-            }
-            Later::End(_) => {}
-        }
-        Ok(())
-    }
-
-    /// Lets a fault happen, if it is possible now.
-    fn happen(&mut self, number: usize, fault: Fault) {
-        let name = fault.kind.name();
-        let text = format!("fault {number}: {:?} for {:?}", fault.kind, fault.lasts);
-        if !self.is_possible(&fault.kind) {
-            self.observer.line(&format!("{text} does not happen, since Cirrus would not promise to survive it now"));
-            return;
-        }
-        self.observer.line(&text);
-        if self.inflict(fault) {
-            *self.outcome.faults.entry(name).or_default() += 1;
-        } else {
-            self.observer.line("it changes nothing now");
-        }
-    }
-
-    /// Whether the cluster promises to survive the fault now.
-    fn is_possible(&self, kind: &FaultKind) -> bool {
-        let has_others = self.settings.nodes >= 3;
-        match kind {
-            // Data survives as long as most nodes keep it.
-            FaultKind::LostDisk { .. } | FaultKind::FlippedBit { .. } => {
-                has_others && self.damaged.is_empty() && self.are_all_ready()
-            }
-            // The median of the clocks is right as long as most of them are. A node that was just restarted may know only one other
-            // clock, so there must not be two wrong ones.
-            FaultKind::WrongClock { .. } => has_others && self.wrong_clocks.values().all(|until| *until <= time::now()),
-            _ => true,
-        }
-    }
-
-    fn inflict(&mut self, Fault { kind, lasts, .. }: Fault) -> bool {
-        match kind {
-            FaultKind::Kill { node } => {
-                let runs = self.crash(node, false);
-                if runs {
-                    self.do_later(lasts, Later::Start(node));
-                }
-                runs
-            }
-            FaultKind::PowerCut { nodes } => {
-                let cut: Vec<usize> = nodes.into_iter().filter(|node| self.crash(*node, true)).collect();
-                for node in &cut {
-                    self.do_later(lasts, Later::Start(*node));
-                }
-                !cut.is_empty()
-            }
-            FaultKind::Pause { node } => {
-                let runs = self.nodes[node - 1].process.is_some() && self.paused.insert(node);
-                if runs {
-                    self.do_later(lasts, Later::Resume(node));
-                }
-                runs
-            }
-            FaultKind::Partition { hosts, one_way } => {
-                let mut cuts = BTreeSet::new();
-                for one in &hosts {
-                    for other in (0..=self.settings.nodes).filter(|other| !hosts.contains(other)) {
-                        cuts.insert((*one, other));
-                        if !one_way {
-                            cuts.insert((other, *one));
-                        }
-                    }
-                }
-                self.network.cut(cuts);
-                self.do_later(lasts, Later::End(Condition::Partition));
-                true
-            }
-            FaultKind::SlowNetwork => {
-                self.network.slow_down(Some(Duration::from_millis(150)));
-                self.do_later(lasts, Later::End(Condition::SlowNetwork));
-                true
-            }
-            FaultKind::Reset { hosts: (one, other) } => {
-                self.network.reset(one, other);
-                true
-            }
-            FaultKind::WrongClock { node, ahead_ms } => {
-                self.nodes[node - 1].clock_ahead_ms.store(ahead_ms, Ordering::Relaxed);
-                self.wrong_clocks.insert(node, time::now() + lasts * 2 + CLOCK_SETTLE);
-                self.do_later(lasts * 2, Later::End(Condition::WrongClock(node)));
-                true
-            }
-            FaultKind::FailedSync { node } => {
-                self.nodes[node - 1].disk.fail_sync(true);
-                self.nodes[node - 1].process.is_some()
-            }
-            FaultKind::HungDisk { node } => {
-                self.nodes[node - 1].disk.hang_until(time::now() + lasts);
-                self.nodes[node - 1].process.is_some()
-            }
-            FaultKind::FullDisk { node, free_mib } => {
-                self.nodes[node - 1].disk.leave_free(Some(free_mib << 20));
-                self.do_later(lasts, Later::End(Condition::FullDisk(node)));
-                true
-            }
-            FaultKind::FlippedBit { node } => {
-                self.crash(node, true);
-                self.do_later(lasts, Later::Start(node));
-                let flipped = self.nodes[node - 1].disk.flip_bit();
-                if let Some(flipped) = &flipped {
-                    self.observer.line(&format!("a bit flips in {flipped}"));
-                    self.damaged.insert(node);
-                }
-                flipped.is_some()
-            }
-            FaultKind::LostDisk { node } => {
-                self.crash(node, true);
-                self.nodes[node - 1].disk.wipe();
-                self.do_later(lasts, Later::Start(node));
-                true
-            }
-        }
-    }
-
-    /// Ends all faults at once. A disk that hangs recovers by itself.
-    fn heal_all(&mut self) -> Result<()> {
-        self.observer.line("all faults end");
-        let later = std::mem::take(&mut self.later);
-        for ((_, number), later) in later {
-            self.happens_later(number, later)?;
-        }
-        self.nodes.iter().for_each(|host| host.disk.fail_sync(false));
-        Ok(())
     }
 
     fn are_all_ready(&self) -> bool {
