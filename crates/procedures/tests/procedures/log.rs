@@ -146,7 +146,7 @@ fn a_call_that_needs_the_disk_while_others_wait_leaves_no_trace() {
     let mut shard = Shard::new().with_log(sink.clone());
     shard.patience = Some(Duration::from_secs(30));
     for read in
-        ["pcall(kv.get, 'unreadable')", "_get('unreadable')", "_put('unreadable', 1)", "_addint('unreadable', 1)"]
+        ["pcall(kv.get, 'unreadable')", "_get('unreadable')", "_putcat('unreadable', 1)", "_addint('unreadable', 1)"]
     {
         let (reason, _) = failed(shard.run(&format!("log('once') _stashput('k', 'v') {read} return 1")));
         assert_eq!((reason, sink.0.lock().unwrap().len()), (Reason::Internal, 0), "{read}");

@@ -7,6 +7,7 @@ use cirrus_engine::{ShardHead, effect};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::limits::Limits;
+use cirrus_proto::v1::PutRequest;
 use futures::future::join_all;
 use prost::Message as _;
 use tokio::sync::oneshot;
@@ -241,7 +242,9 @@ async fn propose(shard: &Shard, term: u64, sequence: u64) -> ApplyOutcome {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_that_needs_the_disk_leaves_the_runtimes_thread() {
     let node = TestNode::lead_alone(Settings::default()).await;
-    node.shard().execute(put(QUICK, "first"), soon()).await.unwrap();
+    // A put reads the old value only if the shard has values that expire.
+    let first = PutRequest { key: QUICK.into(), value: "first".into(), ttl_ms: 3_600_000, ..PutRequest::default() };
+    node.shard().execute(pb::Command { kind: Some(pb::command::Kind::Put(first)) }, soon()).await.unwrap();
     assert_eq!(node.evaluations.begun(), 1, "everything is in memory");
     node.shard().state().flush().unwrap();
     let node = node.crash_and_restart().await;
