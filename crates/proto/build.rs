@@ -29,6 +29,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out.join("cirrus_v1.bin"), public.encode_to_vec())?;
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
     std::fs::write(out.join("request_shapes.rs"), request_shapes::generate(&pool)?)?;
-    tonic_prost_build::configure().codec_path("crate::codec::SizedCodec").bytes(".").compile_fds(descriptors)?;
+    // The maps in these messages are ordered, since plans and reports must not depend on the order of hashes.
+    let ordered = ["StoredLayout", "Ping", "Plan", "ClusterSettings", "NodeDetails", "ShardStatus"];
+    let builder = tonic_prost_build::configure().codec_path("crate::codec::SizedCodec").bytes(".");
+    ordered
+        .iter()
+        .fold(builder, |builder, name| {
+            builder.btree_map(format!(".cirrus.v1.{name}")).btree_map(format!(".cirrus.internal.v1.{name}"))
+        })
+        .compile_fds(descriptors)?;
     Ok(())
 }

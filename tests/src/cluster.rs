@@ -4,6 +4,7 @@
 //! nodes. If a test panics, the directory is kept, and the end of every node's log is printed. If `CIRRUS_TEST_KEEP` is set, the directory
 //! is always kept.
 
+mod changes;
 mod observed;
 
 use std::collections::BTreeMap;
@@ -59,7 +60,6 @@ pub struct TestCluster {
     options: ClusterOptions,
     network: Option<Network>,
     directory: Option<TempDir>,
-    binary: PathBuf,
 }
 
 struct Node {
@@ -71,6 +71,19 @@ struct Node {
     log: PathBuf,
     process: Option<Child>,
     paused: bool,
+    binary: PathBuf,
+    /// Further flags for `cirrus serve`.
+    flags: Vec<String>,
+}
+
+impl Node {
+    fn prepare(parent: &Path, node_id: u64) -> Result<Node> {
+        let directory = parent.join(format!("node-{node_id}"));
+        let log = directory.with_extension("log");
+        let ([listen, http], _reserved) = reserve_ports()?;
+        let binary = cirrus_binary()?;
+        Ok(Node { listen, http, _reserved, directory, log, process: None, paused: false, binary, flags: Vec::new() })
+    }
 }
 
 /// Returns the path of the `cirrus` binary: the value of `CIRRUS_BIN`, or the binary in this test's target directory.
@@ -128,27 +141,21 @@ impl TestCluster {
     }
 
     fn create(options: ClusterOptions) -> Result<TestCluster> {
-        let binary = cirrus_binary()?;
         let directory = tempfile::Builder::new().prefix("cirrus-test-").tempdir()?;
         let mut nodes = BTreeMap::new();
         for node_id in 1..=options.nodes {
-            let directory = directory.path().join(format!("node-{node_id}"));
-            let log = directory.with_extension("log");
-            let ([listen, http], reserved) = reserve_ports()?;
-            nodes.insert(
-                node_id,
-                Node { listen, http, _reserved: reserved, directory, log, process: None, paused: false },
-            );
+            nodes.insert(node_id, Node::prepare(directory.path(), node_id)?);
         }
         let network = match options.network {
             true => Some(Network::start(&nodes.iter().map(|(&id, node)| (id, node.listen)).collect())?),
             false => None,
         };
         std::fs::write(directory.path().join("cirrus.toml"), &options.config)?;
-        Ok(TestCluster { nodes, options, network, directory: Some(directory), binary })
+        Ok(TestCluster { nodes, options, network, directory: Some(directory) })
     }
 
-    async fn start_all(&mut self) -> Result<()> {
+    /// Starts all nodes of a prepared cluster, and waits until they are ready.
+    pub async fn start_all(&mut self) -> Result<()> {
         for node_id in 1..=self.options.nodes {
             self.spawn(node_id)?;
         }
@@ -162,9 +169,10 @@ impl TestCluster {
         ensure!(node.process.is_none(), "node {node_id} runs already");
         let log = OpenOptions::new().create(true).append(true).open(&node.log)?;
         let worker_threads = self.options.worker_threads.unwrap_or(if node_id % 2 == 1 { 1 } else { 2 });
-        let mut command = Command::new(&self.binary);
+        let mut command = Command::new(&node.binary);
         command
             .arg("serve")
+            .args(&node.flags)
             .args(["--node-id", &node_id.to_string()])
             .args(["--listen", &node.listen.to_string()])
             .args(["--http-listen", &node.http.to_string()])
@@ -184,7 +192,7 @@ impl TestCluster {
         if let Some(directory) = self.directory.as_ref().filter(|_| !self.options.config.is_empty()) {
             command.arg("--config").arg(directory.path().join("cirrus.toml"));
         }
-        let process = command.spawn().with_context(|| format!("starting {}", self.binary.display()))?;
+        let process = command.spawn().with_context(|| format!("starting {}", node.binary.display()))?;
         if let Some(network) = &self.network {
             network.set_process(node_id, process.id());
         }

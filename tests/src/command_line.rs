@@ -1,17 +1,15 @@
 //! Runs the binary `cirrus` as people and scripts do.
 
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
 use crate::cluster::cirrus_binary;
-
-/// Maximum duration of a run.
-const ENDS_WITHIN: Duration = Duration::from_secs(30);
+use crate::wait::PATIENCE;
 
 /// The output and exit code of a `cirrus` run.
 #[derive(Debug)]
@@ -83,7 +81,7 @@ impl CommandLine {
 /// Runs a command until it ends.
 ///
 /// # Errors
-/// If the command takes longer than 30 s.
+/// If the command takes longer than [`PATIENCE`].
 pub async fn finish(mut command: Command, input: &str) -> Result<Run> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut process = command.spawn()?;
@@ -91,10 +89,17 @@ pub async fn finish(mut command: Command, input: &str) -> Result<Run> {
     // The process may end before it has read everything, so a failed write is not an error.
     let write = async move { stdin.write_all(input.as_bytes()).await };
     let ended = async { tokio::join!(write, process.wait_with_output()).1 };
-    let output = tokio::time::timeout(ENDS_WITHIN, ended).await.context("it takes over 30 s")??;
+    let output = tokio::time::timeout(PATIENCE, ended).await.context("it does not end")??;
     Ok(Run {
         code: output.status.code().context("it was killed")?,
         output: String::from_utf8(output.stdout)?,
         errors: String::from_utf8(output.stderr)?,
     })
+}
+
+/// Runs one of the scripts that build or fetch a program once, and returns the path that it prints.
+pub async fn provided_by(script: &str) -> Result<PathBuf> {
+    let output = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts").join(script)).output().await?;
+    ensure!(output.status.success(), "scripts/{script}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8(output.stdout)?.trim().into())
 }

@@ -97,6 +97,7 @@ pub type History = BTreeMap<String, Vec<Event>>;
 pub struct Recorder {
     started: Instant,
     ticks: AtomicU64,
+    refused: AtomicU64,
     events: Mutex<History>,
 }
 
@@ -123,7 +124,12 @@ pub enum Ending {
 
 impl Default for Recorder {
     fn default() -> Self {
-        Recorder { started: Instant::now(), ticks: AtomicU64::new(1), events: Mutex::new(History::new()) }
+        Recorder {
+            started: Instant::now(),
+            ticks: AtomicU64::new(1),
+            refused: AtomicU64::new(0),
+            events: Mutex::new(History::new()),
+        }
     }
 }
 
@@ -155,12 +161,20 @@ impl Recorder {
         let tick = self.ticks.fetch_add(1, Ordering::SeqCst);
         let returned = match ending {
             Ending::Answered(outcome) => Some((tick, outcome)),
-            Ending::Refused => return,
+            Ending::Refused => {
+                self.refused.fetch_add(1, Ordering::Relaxed);
+                return;
+            }
             Ending::Unknown => None,
         };
         let Invocation { client, key, operation, invoked, at } = invocation;
         let event = Event { client, operation, invoked, returned, at, ended: self.started.elapsed() };
         self.events.lock().unwrap_or_else(PoisonError::into_inner).entry(key).or_default().push(event);
+    }
+
+    /// Returns the number of operations that failed, with or without an effect.
+    pub fn failures(&self) -> usize {
+        self.refused.load(Ordering::Relaxed) as usize + self.counts().1
     }
 
     /// Returns the number of recorded operations, and the number of those with an unknown outcome.

@@ -69,7 +69,7 @@ impl NodeClient {
 
     /// Returns the cluster's status as this node sees it.
     pub async fn status(&self) -> Result<StatusResponse, Status> {
-        Ok(self.cluster.clone().status(StatusRequest {}).await?.into_inner())
+        Ok(self.cluster.clone().status(StatusRequest::default()).await?.into_inner())
     }
 
     /// Reads a key.

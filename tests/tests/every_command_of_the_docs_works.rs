@@ -83,8 +83,22 @@ const OPERATIONS: Page = Page {
     varying: &[],
 };
 
-const PAGES: [Page; 10] =
-    [README, PROCEDURES, SQL, HTTP, PYTHON, IMPORT, FROM_LIGHTCLOUD, FROM_TOKYO_TYRANT, FROM_SPHIVEDB, OPERATIONS];
+const CLUSTER: Page =
+    Page { name: "docs/cluster.md", nodes: 3, shards: 8, untyped: &[], varying: &["cirrus cluster add"] };
+
+const PAGES: [Page; 11] = [
+    README,
+    CLUSTER,
+    PROCEDURES,
+    SQL,
+    HTTP,
+    PYTHON,
+    IMPORT,
+    FROM_LIGHTCLOUD,
+    FROM_TOKYO_TYRANT,
+    FROM_SPHIVEDB,
+    OPERATIONS,
+];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -146,6 +160,12 @@ fn prepare(directory: &Path) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_the_readme() -> TestResult {
     README.type_all().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn on_the_page_about_changing_a_cluster() -> TestResult {
+    CLUSTER.type_all().await?;
     Ok(())
 }
 

@@ -3,6 +3,7 @@
 
 mod a_change_across_shards_happens_once;
 mod a_cluster_begins_with_all_its_replicas;
+mod a_cluster_grows_shrinks_and_heals;
 mod a_damaged_shard_is_filled_again;
 mod a_deployment_is_all_or_nothing;
 mod a_dry_run_writes_nothing;
@@ -27,6 +28,7 @@ mod a_suspended_procedure_holds_nobody_up;
 mod a_value_expires_on_time;
 mod a_wiped_node_is_filled_again;
 mod activations_hold_across_failovers;
+mod an_upgrade_goes_node_by_node;
 mod an_upload_is_visible_everywhere;
 mod any_call_can_be_killed;
 mod callers_that_take_too_much_harm_nobody;
@@ -46,6 +48,7 @@ mod large_results_stream;
 mod libraries_are_tested_without_a_server;
 mod moving_in_takes_one_command;
 mod nodes_know_whom_they_reach;
+mod operators_see_what_is_wrong;
 mod other_sites_pages_reach_no_database;
 mod python_client_by_reflection;
 mod readers_that_stand_still_hold_nobody_up;

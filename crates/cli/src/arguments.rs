@@ -1,5 +1,6 @@
 //! The command-line arguments.
 
+mod cluster;
 mod import;
 mod procedures;
 mod sql;
@@ -12,6 +13,7 @@ use cirrus_client::{Client, ClientConfig, ClientError};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::version;
+pub(crate) use cluster::{AddArgs, ChangeOptions, ClusterCommand, SettingsCommand, UpgradeCommand, VerifyArgs};
 pub(crate) use import::{ImportCommand, ImportOptions, KeyOptions, Notation};
 
 pub(crate) use procedures::{
@@ -95,11 +97,18 @@ pub(crate) enum Command {
     Serve(ServeArgs),
     /// Run a local cluster until you press Ctrl-C, with a process for each node.
     Dev(DevArgs),
-    /// Show the nodes and shards of the cluster.
-    Status,
-    /// Check that the cluster's replicas are identical.
+    /// Show the nodes and shards of the cluster, and what is wrong.
+    Status {
+        /// Show the status again every second, until you press Ctrl-C.
+        #[arg(long)]
+        watch: bool,
+    },
+    /// Add, drain, remove and replace nodes, change the cluster's settings, and compare its replicas.
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Prepare, watch and finish an upgrade from node to node.
+    #[command(subcommand)]
+    Upgrade(UpgradeCommand),
     /// Print a key's value; exit 1 if there is none.
     Get(GetArgs),
     /// Store a value.
@@ -135,23 +144,6 @@ pub(crate) enum Command {
     Version,
 }
 
-#[derive(Debug, Subcommand)]
-pub(crate) enum ClusterCommand {
-    /// Compare all replicas of each shard; exit 1 if any differ, 2 if any could not be compared. This reads all data, but the shards keep
-    /// serving requests.
-    Verify(VerifyArgs),
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct VerifyArgs {
-    /// Compare only the replicas of this shard. To compare more shards, repeat this option. [default: all shards]
-    #[arg(long, value_name = "ID")]
-    pub(crate) shard: Vec<u32>,
-    /// Maximum amount of data that each replica reads per second, in MiB. [default: 64]
-    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(1..=65_536))]
-    pub(crate) rate_mib: Option<u64>,
-}
-
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
     /// This node's id: 1 or higher, and never reused in a cluster. Without it, a node that has no data creates a one-node cluster, which no
@@ -180,6 +172,12 @@ pub(crate) struct ServeArgs {
     /// Number of data shards, if this node creates a cluster. [default: 8]
     #[arg(long)]
     pub(crate) shards: Option<u32>,
+    /// The node's failure zone, such as its rack. The replicas of a shard are spread over as many zones as possible.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) zone: Option<String>,
+    /// Keep the way back to the previous version open, until `cirrus upgrade finalize` is run.
+    #[arg(long)]
+    pub(crate) preserve_downgrade: bool,
     /// Number of threads that serve requests and replicate data. 0: one thread per processor, but only one if there are two processors.
     /// [default: 0]
     #[arg(long, value_name = "N")]

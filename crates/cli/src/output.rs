@@ -130,6 +130,14 @@ fn shortened(text: String, byte_count: usize) -> String {
     }
 }
 
+/// Formats a size as "1.2 MB" or "3.4 GB".
+pub(crate) fn size(bytes: u64) -> String {
+    match bytes as f64 {
+        bytes if bytes < 1e9 => format!("{:.1} MB", bytes / 1e6),
+        bytes => format!("{:.1} GB", bytes / 1e9),
+    }
+}
+
 /// Formats a time in UTC, to the second.
 pub(crate) fn time(unix_ms: u64) -> String {
     humantime::format_rfc3339_seconds(formattable(unix_ms)).to_string()

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::sync::LazyLock;
 
-use cirrus_evaluator::catalog::FEATURE_LEVEL;
+use cirrus_proto::feature_level::MAX as FEATURE_LEVEL;
 use cirrus_server::DATA_FORMAT;
 use serde_json::json;
 
@@ -11,7 +11,7 @@ use crate::arguments::Format;
 use crate::commands::Outcome;
 use crate::output;
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The commit that the build script found.
 const COMMIT: &str = env!("CIRRUS_COMMIT");
 /// The protobuf package of the public API.

@@ -27,6 +27,7 @@
 
 mod attempt;
 mod client;
+mod cluster;
 mod cluster_time;
 mod config;
 mod connection;

@@ -1,4 +1,4 @@
-//! Requests that manage and call procedures, and requests for the cluster's status.
+//! Requests that manage and call procedures.
 
 use bytes::Bytes;
 use cirrus_proto::v1::{
@@ -7,12 +7,10 @@ use cirrus_proto::v1::{
     LibraryLimits, ListLibrariesRequest, ListLibrariesResponse, ListLibraryVersionsRequest,
     ListLibraryVersionsResponse, ListRunningCallsRequest, ListRunningCallsResponse, ListSchedulesRequest,
     ListSchedulesResponse, RollbackLibraryRequest, RollbackLibraryResponse, ScheduleProcedureRequest,
-    ScheduleProcedureResponse, SetLibraryLimitsRequest, StatusRequest, StatusResponse, UploadLibraryRequest,
-    UploadLibraryResponse,
+    ScheduleProcedureResponse, SetLibraryLimitsRequest, UploadLibraryRequest, UploadLibraryResponse,
 };
 use tonic::Code;
 
-use crate::attempt::{attempt, deadline_header};
 use crate::{Client, ClientError};
 
 impl Client {
@@ -128,19 +126,5 @@ impl Client {
     /// Ends a schedule. Once this has returned, the schedule does not run again.
     pub async fn delete_schedule(&self, name: impl Into<String>) -> Result<DeleteScheduleResponse, ClientError> {
         self.execute(DeleteScheduleRequest { name: name.into(), request_id: None }).await
-    }
-
-    /// Returns the cluster's status as some node sees it.
-    pub async fn status(&self) -> Result<StatusResponse, ClientError> {
-        self.execute(StatusRequest {}).await
-    }
-
-    /// Returns the cluster's status as the node at `address` sees it. Makes only one attempt.
-    pub async fn status_of(&self, address: &str) -> Result<StatusResponse, ClientError> {
-        let node = self.router().node(address);
-        match attempt(&node, &StatusRequest {}, self.timeout(), deadline_header(self.timeout())).await {
-            Ok(answer) => Ok(answer.into_inner()),
-            Err(trouble) => Err(trouble.into_error(address, false)),
-        }
     }
 }

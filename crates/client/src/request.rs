@@ -1,6 +1,7 @@
 //! The properties of each unary request: its method, its shard, and whether it changes anything.
 
 use bytes::Bytes;
+use cirrus_proto::v1::{self, transact_operation, write_operation};
 use cirrus_proto::v1::{
     ActivateLibraryRequest, ActivateLibraryResponse, BatchRequest, BatchResponse, CallRequest, CallResponse,
     DeleteLibraryRequest, DeleteLibraryResponse, DeleteRequest, DeleteResponse, DeleteScheduleRequest,
@@ -16,7 +17,6 @@ use cirrus_proto::v1::{
     SqlRemoveResponse, SqlSchemaStatusRequest, SqlSchemaStatusResponse, StatusRequest, StatusResponse, TransactRequest,
     TransactResponse, UploadLibraryRequest, UploadLibraryResponse,
 };
-use cirrus_proto::v1::{transact_operation, write_operation};
 
 /// The node to which a request should go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,6 +104,16 @@ unary!(read ListSchedulesRequest => ListSchedulesResponse, "/cirrus.v1.Procedure
 unary!(read ListLibrariesRequest => ListLibrariesResponse, "/cirrus.v1.Procedures/ListLibraries", |_| Route::Catalog);
 unary!(read GetLibraryRequest => GetLibraryResponse, "/cirrus.v1.Procedures/GetLibrary", |_| Route::Catalog);
 unary!(read StatusRequest => StatusResponse, "/cirrus.v1.Cluster/Status", |_| Route::Any);
+// Changes to the cluster count as reads, since repeating one changes nothing more.
+unary!(read v1::AddNodeRequest => v1::AddNodeResponse, "/cirrus.v1.Cluster/AddNode", |_| Route::Catalog);
+unary!(read v1::DrainNodeRequest => v1::DrainNodeResponse, "/cirrus.v1.Cluster/DrainNode", |_| Route::Catalog);
+unary!(read v1::RemoveNodeRequest => v1::RemoveNodeResponse, "/cirrus.v1.Cluster/RemoveNode", |_| Route::Catalog);
+unary!(read v1::GetPlanRequest => v1::GetPlanResponse, "/cirrus.v1.Cluster/GetPlan", |_| Route::Catalog);
+unary!(read v1::PauseMovesRequest => v1::PauseMovesResponse, "/cirrus.v1.Cluster/PauseMoves", |_| Route::Catalog);
+unary!(read v1::ListEventsRequest => v1::ListEventsResponse, "/cirrus.v1.Cluster/ListEvents", |_| Route::Catalog);
+unary!(read v1::GetSettingsRequest => v1::GetSettingsResponse, "/cirrus.v1.Cluster/GetSettings", |_| Route::Catalog);
+unary!(read v1::ChangeSettingsRequest => v1::ChangeSettingsResponse, "/cirrus.v1.Cluster/ChangeSettings", |_| Route::Catalog);
+unary!(read v1::FinalizeUpgradeRequest => v1::FinalizeUpgradeResponse, "/cirrus.v1.Cluster/FinalizeUpgrade", |_| Route::Catalog);
 unary!(write SqlExecuteRequest => SqlExecuteResponse, "/cirrus.v1.Sql/Execute", |request| user(request.database.as_ref()));
 unary!(read SqlQueryRequest => SqlQueryResponse, "/cirrus.v1.Sql/Query", |request| user(request.database.as_ref()));
 unary!(write SqlRemoveRequest => SqlRemoveResponse, "/cirrus.v1.Sql/Remove", |request| user(request.database.as_ref()));

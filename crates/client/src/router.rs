@@ -190,10 +190,13 @@ impl Router {
             (0..count.min(NODES_ASKED)).map(|offset| Arc::clone(&table.order[(start + offset) % count])).collect()
         };
         let limit = self.config.attempt_timeout.min(self.config.connect_timeout * 2);
-        let mut asked: FuturesUnordered<_> = nodes
-            .iter()
-            .map(|node| async move { (node, attempt(node, &StatusRequest {}, limit, deadline_header(limit)).await) })
-            .collect();
+        let mut asked: FuturesUnordered<_> =
+            nodes
+                .iter()
+                .map(|node| async move {
+                    (node, attempt(node, &StatusRequest::default(), limit, deadline_header(limit)).await)
+                })
+                .collect();
         let mut answers: Vec<StatusResponse> = Vec::new();
         let mut problem = None;
         loop {

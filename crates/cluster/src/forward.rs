@@ -10,7 +10,8 @@ use cirrus_proto::internal::v1::{
     DescribeReplicaRequest, DescribeReplicaResponse, ExecuteRequest, ExecuteResponse, FollowLocalLogsResponse,
     GreetRequest, GreetResponse, HashReplicaRequest, HashReplicaResponse, JoinRequest, JoinResponse,
 };
-use cirrus_proto::v1::FollowLogsRequest;
+use cirrus_proto::v1::cluster_client::ClusterClient;
+use cirrus_proto::v1::{FollowLogsRequest, StatusRequest, StatusResponse, StatusScope};
 use cirrus_proto::{CLUSTER_METADATA, Failure, Reason, was_never_sent};
 use cirrus_replication::{MESSAGE_BYTES_MAX, channel};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
@@ -25,12 +26,12 @@ pub(crate) struct Forwarder {
     connector: Connector,
     /// The id of this node's cluster. All requests carry it, except greetings and requests to join.
     cluster_id: OnceLock<AsciiMetadataValue>,
-    clients: Mutex<HashMap<Arc<str>, NodeClient<Channel>>>,
+    channels: Mutex<HashMap<Arc<str>, Channel>>,
 }
 
 impl Forwarder {
     pub(crate) fn new(connector: Connector) -> Self {
-        Forwarder { connector, cluster_id: OnceLock::new(), clients: Mutex::default() }
+        Forwarder { connector, cluster_id: OnceLock::new(), channels: Mutex::default() }
     }
 
     /// Sets the cluster id that later requests carry. If a node of another cluster has taken over a member's old address, it refuses these
@@ -50,18 +51,28 @@ impl Forwarder {
         request
     }
 
-    fn client(&self, address: &str) -> Result<NodeClient<Channel>, Failure> {
-        let mut clients = self.clients.lock();
-        if let Some(client) = clients.get(address) {
-            return Ok(client.clone());
+    fn channel(&self, address: &str) -> Result<Channel, Failure> {
+        let mut channels = self.channels.lock();
+        if let Some(channel) = channels.get(address) {
+            return Ok(channel.clone());
         }
         let channel = channel(&self.connector, address)
             .map_err(|error| Failure::invalid_field("address", format!("{address:?}: {error}")))?;
-        let client = NodeClient::new(channel)
+        channels.insert(address.into(), channel.clone());
+        Ok(channel)
+    }
+
+    fn client(&self, address: &str) -> Result<NodeClient<Channel>, Failure> {
+        Ok(NodeClient::new(self.channel(address)?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        clients.insert(address.into(), client.clone());
-        Ok(client)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    /// Returns the status of the node at `address`, with its details.
+    pub(crate) async fn status(&self, address: &str) -> Result<StatusResponse, Failure> {
+        let request: tonic::Request<StatusRequest> = self.request(StatusScope::Node.into());
+        let response = ClusterClient::new(self.channel(address)?).status(request).await;
+        response.map(tonic::Response::into_inner).map_err(|status| failure_of(address, &status))
     }
 
     /// Runs a command or query on the node at `address`, which must lead the shard.

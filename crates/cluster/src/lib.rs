@@ -1,8 +1,8 @@
 //! Makes the node a member of a cluster: finds the shards' leaders, and maintains the cluster.
 //!
-//! This crate routes requests to their shard's leader (`node`, `forward`), serves requests that span shards or nodes (`requests`), joins or
-//! creates a cluster, and maintains the shards that the node leads (`upkeep`). `cirrus-evaluator` runs the shards' commands. This crate
-//! does not depend on the gRPC handlers.
+//! This crate routes requests to their shard's leader (`routing`, `forward`), serves requests that span shards or nodes (`requests`),
+//! decides where replicas belong (`survey`, `planning`), joins or creates a cluster, and maintains the shards that the node leads
+//! (`upkeep`). `cirrus-evaluator` runs the shards' commands. This crate does not depend on the gRPC handlers.
 //!
 //! Invariants:
 //! - A command is retried only if its failure proves that nothing happened, or if its request id prevents a second effect.
@@ -14,13 +14,18 @@
 
 mod forward;
 mod node;
+mod planning;
 mod readiness;
 mod requests;
+mod routing;
 mod start;
 mod stop;
+mod survey;
 mod upkeep;
 
 pub use cirrus_replication::Timing;
-pub use node::{ClusterNode, NodeConfig, Route, Routed};
+pub use node::{ClusterNode, NodeConfig};
+pub use planning::check_zone;
 pub use requests::MigrationProgress;
+pub use routing::{Route, Routed};
 pub use upkeep::identity::FORMAT_VERSION as DATA_FORMAT;

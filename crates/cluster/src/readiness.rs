@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_evaluator::catalog::CATALOG_SHARD;
+use cirrus_proto::internal::v1::{ShardLayout, StoredLayout};
 use cirrus_replication::Shard;
 
 use crate::node::ClusterNode;
-use crate::upkeep::placement::{DATA_VOTERS_MAX, voters_max};
+use crate::planning::{FIRST_DATA_VOTERS_MAX, first_voters_max};
 
 /// How long a node that has lost its data waits for further replicas after it has rejoined the cluster.
 const REPLICAS_BEGIN_WITHIN: Duration = Duration::from_secs(15);
@@ -24,7 +25,12 @@ impl ClusterNode {
         if disk.hangs() {
             return Some(format!("the disk with the log has not responded for {} s", disk.wait.as_secs()));
         }
-        let shards = self.replication.shards();
+        let layout = self.layout();
+        let counts = |shard_id: &u32| {
+            *shard_id == CATALOG_SHARD || layout.shards.get(shard_id).is_none_or(|shard| self.must_vote(&layout, shard))
+        };
+        let mut shards = self.replication.shards();
+        shards.retain(|shard_id, _| counts(shard_id));
         if self.membership.get().is_none() || !shards.contains_key(&CATALOG_SHARD) {
             let waits_for = self.waits_for.lock();
             let colon = if waits_for.is_empty() { "" } else { ": " };
@@ -35,12 +41,18 @@ impl ClusterNode {
             shards.iter().filter(|(_, shard)| !is_led(shard)).map(|(shard_id, _)| u64::from(*shard_id)).collect();
         let members = self.members();
         if leaderless.is_empty() {
-            if !members.contains_key(&self.config.node_id) {
+            let incarnation = self.replication.node().incarnation;
+            if members.get(&self.config.node_id).is_none_or(|own| own.incarnation != incarnation) {
                 return Some("not in the cluster's catalog yet".to_owned());
             }
-            let lost = self.replication.lost_replicas().into_iter().next();
+            let lost = self.replication.lost_replicas().into_iter().find(|(shard_id, _)| counts(shard_id));
             let lost = lost.map(|(shard_id, problem)| format!("shard {shard_id} waits to be filled again: {problem}"));
-            return lost.or_else(|| self.still_filling(&shards, members.len()));
+            let is_laid_out =
+                self.membership.get().is_some_and(|cluster| layout.shards.len() > cluster.shard_count as usize);
+            return lost.or_else(|| match is_laid_out {
+                true => self.missing_voter(&layout, &shards),
+                false => self.still_filling(&shards, members.len()),
+            });
         }
         if let Some((node_id, refusal)) = self.replication.refusals().into_iter().next() {
             return Some(format!("node {node_id} refuses this one: {refusal}"));
@@ -50,18 +62,40 @@ impl ClusterNode {
         Some(describe(&leaderless, shards.len(), &unreached))
     }
 
+    /// Whether a shard is short of a voter unless this node votes in it. A replica that moves here from another node does not count, so
+    /// that load balancers keep using the node during the move.
+    fn must_vote(&self, layout: &StoredLayout, shard: &ShardLayout) -> bool {
+        let own_id = self.config.node_id;
+        if shard.voters.contains(&own_id) {
+            return !shard.moving.as_ref().is_some_and(|moving| {
+                moving.to_node_id == own_id && (moving.from_node_id != 0 || shard.voters.len() > FIRST_DATA_VOTERS_MAX)
+            });
+        }
+        // In a cluster that is still growing to its first three nodes, every node is needed.
+        shard.voters.len() < FIRST_DATA_VOTERS_MAX
+            && !layout.nodes.get(&own_id).is_some_and(|node| node.state().is_leaving())
+    }
+
     /// If some of this node's replicas are missing or cannot vote yet, returns this as the reason why the node is not ready. Until they can
     /// vote, the shards depend on the other nodes, so none of those should be stopped.
+    fn missing_voter(&self, layout: &StoredLayout, shards: &BTreeMap<u32, Arc<Shard>>) -> Option<String> {
+        let votes = |shard_id: &u32| shards.get(shard_id).is_some_and(|shard| shard.is_established());
+        let (shard_id, _) =
+            layout.shards.iter().find(|(shard_id, shard)| self.must_vote(layout, shard) && !votes(shard_id))?;
+        Some(format!("shard {shard_id} is still being filled"))
+    }
+
+    /// Like [`ClusterNode::missing_voter`], for a cluster that has no layout yet.
     fn still_filling(&self, shards: &BTreeMap<u32, Arc<Shard>>, node_count: usize) -> Option<String> {
         // In a large cluster, most nodes never vote in the catalog.
-        let should_vote = |shard_id: u32| shard_id != CATALOG_SHARD || node_count <= voters_max(shard_id);
+        let should_vote = |shard_id: u32| shard_id != CATALOG_SHARD || node_count <= first_voters_max(shard_id);
         if let Some((shard_id, _)) = shards.iter().find(|(id, shard)| should_vote(**id) && !shard.is_established()) {
             return Some(format!("shard {shard_id} is still being filled"));
         }
         let membership = self.membership.get()?;
         let held = shards.keys().filter(|shard_id| **shard_id != CATALOG_SHARD).count();
         let missing = (membership.shard_count as usize).saturating_sub(held);
-        let holds_every_shard = node_count <= DATA_VOTERS_MAX;
+        let holds_every_shard = node_count <= FIRST_DATA_VOTERS_MAX;
         // In a larger cluster, this node does not know which shards it should hold. If it has lost its data, it gets all its new replicas
         // within seconds of rejoining. It may have been restarted before it got the first one.
         let may_get_more = || {
@@ -92,7 +126,7 @@ fn describe(leaderless: &[u64], shards: usize, unreached: &[u64]) -> String {
 }
 
 /// Formats a list of ids as "1, 4 and 7".
-fn listed(ids: &[u64]) -> String {
+pub(crate) fn listed(ids: &[u64]) -> String {
     let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
     match &ids[..] {
         [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),

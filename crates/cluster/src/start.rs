@@ -8,6 +8,7 @@ use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
 use cirrus_evaluator::{EvaluatorSettings, Evaluators};
 use cirrus_machine::Disk;
 use cirrus_proto::internal::v1::NodeIdentity;
+use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{Failure, Reason, routing};
 use cirrus_replication::{ReadDiskUsage, Replication, ReplicationConfig};
 use cirrus_storage::create_directory;
@@ -15,8 +16,10 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::forward::Forwarder;
-use crate::node::{ClusterNode, LeaderHints, NodeConfig};
+use crate::node::{ClusterNode, NodeConfig};
+use crate::routing::LeaderHints;
 use crate::upkeep::{bootstrap, identity, placement, schedule_metrics, schedule_runner, state_metrics, sweep};
+use crate::upkeep::{layout, planner, removal, trends};
 
 impl ClusterNode {
     /// Opens the node's storage and starts its replicas. A new node then creates or joins a cluster in the background. Until that is done,
@@ -69,6 +72,7 @@ impl ClusterNode {
         })?);
         schedule_metrics::describe();
         state_metrics::describe();
+        let limits = CurrentLimits::from(config.limits);
         let of_shards = evaluators.clone();
         let (replication, wanted) = Replication::open(
             ReplicationConfig {
@@ -80,7 +84,7 @@ impl ClusterNode {
                 start_id: rand::random(),
                 data_dir: config.data_dir.clone(),
                 timing: config.timing.clone(),
-                limits: config.limits,
+                limits: limits.clone(),
                 storage: config.storage.clone(),
                 machine: config.machine.clone(),
                 disk_usage: disk_usage_of(disk.clone(), config.data_dir.clone()),
@@ -92,6 +96,7 @@ impl ClusterNode {
         let owner = replication.owner();
         let identity = NodeIdentity { node_id: config.node_id, owner: Some(owner), ..identity.unwrap_or_default() };
         identity::store(&*disk, &config.data_dir, &identity)?;
+        replication.raise_feature_level(identity.feature_level);
         let connector = config.machine.connector.clone();
         let node = Arc::new(ClusterNode {
             config,
@@ -103,18 +108,27 @@ impl ClusterNode {
             found_nodes: parking_lot::Mutex::default(),
             waits_for: parking_lot::Mutex::default(),
             hashing: Semaphore::new(1),
+            forecasting: Arc::default(),
             hints: LeaderHints::default(),
+            limits,
+            layout: parking_lot::RwLock::default(),
+            trends: parking_lot::Mutex::default(),
             tasks: parking_lot::Mutex::new(JoinSet::new()),
             turns_away: AtomicBool::new(false),
         });
         let known = bootstrap::resume(&node, identity).await?;
         node.check_is_not_alone()?;
+        layout::learn(&node).await?;
         let mut tasks = node.tasks.lock();
         if !known {
             tasks.spawn(bootstrap::begin(node.clone()));
         }
         tasks.spawn(bootstrap::begin_wanted(node.clone(), wanted));
         tasks.spawn(placement::run(node.clone()));
+        tasks.spawn(layout::run(node.clone()));
+        tasks.spawn(planner::run(node.clone()));
+        tasks.spawn(removal::run(node.clone()));
+        tasks.spawn(trends::run(node.clone()));
         tasks.spawn(sweep::run(node.clone()));
         tasks.spawn(state_metrics::run(node.clone()));
         tasks.spawn(schedule_runner::run(node.clone()));
@@ -145,7 +159,7 @@ impl ClusterNode {
     }
 }
 
-fn disk_usage_of(disk: Arc<dyn Disk>, data_dir: PathBuf) -> ReadDiskUsage {
+pub(crate) fn disk_usage_of(disk: Arc<dyn Disk>, data_dir: PathBuf) -> ReadDiskUsage {
     Arc::new(move || match disk.usage(&data_dir) {
         Ok(usage) => Some(usage),
         Err(error) => {

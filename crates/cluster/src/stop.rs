@@ -8,13 +8,17 @@ use std::time::Duration;
 use cirrus_proto::{Failure, Reason};
 
 use crate::node::ClusterNode;
-use crate::upkeep::placement::preferred_leader;
+use crate::planning::default_leader;
 
 impl ClusterNode {
     /// Hands over the leadership of every shard that has another reachable voter. This node continues as a follower.
     pub async fn hand_over(&self, bound: Duration) {
         self.tasks.lock().abort_all();
-        self.replication.hand_over(bound, preferred_leader).await;
+        let layout = self.layout();
+        let preferred = |shard_id, voters: &_| {
+            layout.shards.get(&shard_id).map(|shard| shard.leader).or_else(|| default_leader(shard_id, voters))
+        };
+        self.replication.hand_over(bound, preferred).await;
     }
 
     /// From now on, immediately refuses requests to shards without a leader. Also ends requests whose commit is waiting for a quorum that
@@ -35,6 +39,7 @@ impl ClusterNode {
         if self.turns_away.load(Ordering::Relaxed) {
             return Err(Failure::new(Reason::ShuttingDown, format!("the node is stopping; {}", failure.message)));
         }
+        self.check_speaks_for_cluster()?;
         // The replicas of a node whose log has failed never learn of a new leader.
         if failure.reason == Reason::NoLeader && self.replication.disk().has_failed {
             return Err(Failure { message: format!("the node's disk has failed; {}", failure.message), ..failure });
@@ -44,8 +49,8 @@ impl ClusterNode {
 
     /// Whether a shard without a leader may get one soon, because an election may be in progress.
     pub fn awaits_leader(&self, shard_id: u32) -> bool {
-        let is_overdue = |shard: &cirrus_replication::Shard| shard.leader().borrow().is_overdue;
         !self.turns_away.load(Ordering::Relaxed)
-            && !self.replication.shard(shard_id).is_some_and(|shard| is_overdue(&shard))
+            && self.replication.outdated().is_none()
+            && !self.leader_of(shard_id).is_overdue
     }
 }

@@ -52,6 +52,7 @@ fn run(command: &Command, tx: &mut Transaction<'_>) -> Result<reply::Kind, Failu
             | Kind::SqlUpgrade(_)
             | Kind::RegisterNode(_)
             | Kind::CreateCluster(_)
+            | Kind::ChangeLayout(_)
             | Kind::RequireCatalog(_),
         ) => return Err(Failure::internal("the command is not the engine's to evaluate")),
         None => return Err(Failure::invalid_field("kind", "no command is set")),

@@ -39,6 +39,7 @@ pub fn keys(command: &Command) -> impl Iterator<Item = &Bytes> {
             | Kind::SqlUpgrade(_)
             | Kind::RegisterNode(_)
             | Kind::CreateCluster(_)
+            | Kind::ChangeLayout(_)
             | Kind::RequireCatalog(_)
             | Kind::SweepExpired(_),
         )

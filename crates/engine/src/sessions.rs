@@ -101,6 +101,7 @@ pub fn request_id(command: &Command) -> Option<&RequestId> {
         Kind::SetLibraryLimits(request) => request.request_id.as_ref(),
         Kind::RegisterNode(_)
         | Kind::CreateCluster(_)
+        | Kind::ChangeLayout(_)
         | Kind::RequireCatalog(_)
         | Kind::SweepExpired(_)
         | Kind::RunSchedule(_)
@@ -321,6 +322,7 @@ fn fingerprint(command: &Command) -> [u8; 32] {
         Some(
             Kind::RegisterNode(_)
             | Kind::CreateCluster(_)
+            | Kind::ChangeLayout(_)
             | Kind::RequireCatalog(_)
             | Kind::SweepExpired(_)
             | Kind::RunSchedule(_)

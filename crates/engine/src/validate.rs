@@ -101,9 +101,13 @@ pub fn validate(command: &Command, limits: &Limits) -> Result<(), Failure> {
         Some(Kind::SweepExpired(request)) if request.limit == 0 => {
             Err(Failure::invalid_field("limit", "must be at least 1"))
         }
-        Some(Kind::SweepExpired(_) | Kind::RegisterNode(_) | Kind::CreateCluster(_) | Kind::RequireCatalog(_)) => {
-            Ok(())
-        }
+        Some(
+            Kind::SweepExpired(_)
+            | Kind::RegisterNode(_)
+            | Kind::CreateCluster(_)
+            | Kind::ChangeLayout(_)
+            | Kind::RequireCatalog(_),
+        ) => Ok(()),
         None => Err(Failure::invalid_field("kind", "no command is set")),
     }
 }

@@ -66,6 +66,7 @@ impl ShardEvaluator {
         Ok(evaluated(match kind {
             Kind::CreateCluster(request) => catalog::create_cluster(request, transaction)?,
             Kind::RegisterNode(request) => catalog::register_node(request, transaction)?,
+            Kind::ChangeLayout(request) => catalog::change_layout(request, transaction)?,
             Kind::UploadLibrary(request) => library_changes::upload(request, transaction)?,
             Kind::DeleteLibrary(request) => library_changes::delete(request, transaction)?,
             Kind::ActivateLibrary(request) => library_changes::activate(request, transaction)?,

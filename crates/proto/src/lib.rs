@@ -14,12 +14,15 @@
 mod codec;
 mod counted;
 pub mod failure;
+pub mod feature_level;
 pub mod json;
 pub mod limits;
 pub mod name;
 pub mod reason;
 mod request_shape;
 pub mod routing;
+pub mod settings;
+pub mod status;
 mod unsent;
 pub mod value;
 

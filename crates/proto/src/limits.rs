@@ -1,5 +1,9 @@
 //! Limits that all layers enforce, with their defaults.
 
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+
 /// The limits of one node. A request that exceeds a limit fails, and the [`Failure`](crate::Failure) names the limit and the actual size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -53,6 +57,28 @@ impl Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self::DEFAULT
+    }
+}
+
+/// A node's current limits, which the cluster's settings may change while it runs. Clones share them.
+#[derive(Clone, Debug)]
+pub struct CurrentLimits(Arc<RwLock<Limits>>);
+
+impl CurrentLimits {
+    /// Returns the limits that apply now.
+    pub fn get(&self) -> Limits {
+        *self.0.read()
+    }
+
+    /// Replaces the limits.
+    pub fn set(&self, limits: Limits) {
+        *self.0.write() = limits;
+    }
+}
+
+impl From<Limits> for CurrentLimits {
+    fn from(limits: Limits) -> Self {
+        CurrentLimits(Arc::new(RwLock::new(limits)))
     }
 }
 

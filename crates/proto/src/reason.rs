@@ -186,6 +186,8 @@ reasons! {
     WrongCluster = "WRONG_CLUSTER", FailedPrecondition, RetryElsewhere;
     /// Another node with that id is running, the node belongs to another cluster, or its data was lost or replaced.
     NodeConflict = "NODE_CONFLICT", AlreadyExists, FixRequest;
+    /// A change to the cluster's nodes, settings or feature level is not safe or not possible in the cluster's present state.
+    ChangeRefused = "CHANGE_REFUSED", FailedPrecondition, FixRequest;
     /// There is an error in the node itself, such as a storage error or a broken invariant.
     Internal = "INTERNAL", Internal, Report;
 }

@@ -50,7 +50,7 @@ mod tests {
         for address in ["http://127.0.0.1:1", "http://192.0.2.1:7100"] {
             let endpoint = tonic::transport::Endpoint::from_static(address).connect_timeout(Duration::from_millis(50));
             let mut client = crate::v1::cluster_client::ClusterClient::new(endpoint.connect_lazy());
-            let status = client.status(crate::v1::StatusRequest {}).await.expect_err("nobody answers");
+            let status = client.status(crate::v1::StatusRequest::default()).await.expect_err("nobody answers");
             assert!(was_never_sent(&status), "{address}: {status:?}");
         }
     }

@@ -125,6 +125,11 @@ impl NodeClock {
         self.correct();
     }
 
+    /// Drops the reading of a node that was removed.
+    pub(crate) fn forget(&self, node_id: u64) {
+        self.peers.lock().remove(&node_id);
+    }
+
     /// Takes into account that a shard has stored this clock.
     fn note_committed(&self, unix_ms: u64) {
         let before = self.committed_ms.fetch_max(unix_ms, Ordering::Relaxed);

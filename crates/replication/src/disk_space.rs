@@ -94,6 +94,10 @@ impl DiskSpace {
         self.free.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn reserved(&self) -> u64 {
+        self.reserved.load(Ordering::Relaxed)
+    }
+
     /// Whether this node has too little free space to store new data.
     pub(crate) fn is_low(&self) -> bool {
         self.is_below(1)

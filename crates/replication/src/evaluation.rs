@@ -21,7 +21,7 @@ use cirrus_engine::{Overlay, ShardHead, Transaction, View};
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::{Command, Reply};
-use cirrus_proto::limits::Limits;
+use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::ShardState;
 use tokio::sync::oneshot;
@@ -170,7 +170,7 @@ struct Bench<E> {
     evaluator: Option<E>,
     state: Arc<ShardState>,
     clock: Arc<ShardClock>,
-    limits: Limits,
+    limits: CurrentLimits,
     places: Places,
     /// Whether the last batch ended at a command that needs the shard's thread.
     has_put_off: bool,
@@ -189,7 +189,7 @@ impl<E: Evaluator> Evaluation<E> {
         make: Make<E>,
         state: Arc<ShardState>,
         clock: Arc<ShardClock>,
-        limits: Limits,
+        limits: CurrentLimits,
         places: Places,
     ) -> Self {
         let bench = Bench { shard_id, make, evaluator: None, state, clock, limits, places, has_put_off: false };
@@ -361,7 +361,8 @@ impl<E: Evaluator> Bench<E> {
         let (memory, state) = (MemoryView::new(&self.state), StateView(&self.state));
         let base: &dyn View = if place == Place::Shared { &memory } else { &state };
         let view = leading.overlay.over(base);
-        let mut transaction = Transaction::new(&view, leading.head, &self.limits);
+        let limits = self.limits.get();
+        let mut transaction = Transaction::new(&view, leading.head, &limits);
         let Some(evaluator) = &mut self.evaluator else {
             return Err(Failure::internal("a batch began without an evaluator").into());
         };

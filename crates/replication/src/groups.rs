@@ -58,6 +58,11 @@ impl Groups {
         self.running.write().insert(shard.id(), shard);
     }
 
+    /// Drops what is known about a replica that the log has recorded as removed.
+    pub(crate) fn forget(&self, shard_id: u32) {
+        self.lost.lock().remove(&shard_id);
+    }
+
     pub(crate) fn clear(&self) {
         self.running.write().clear();
     }
@@ -95,6 +100,8 @@ impl Groups {
         }
         let lost = self.lost.lock().get(&shard_id).map(|lost| lost.replica_id);
         let last = self.log.replica_id(shard_id);
+        // A removed replica is as gone as a lost one.
+        let lost = if self.log.is_removed(shard_id) { Some(last) } else { lost };
         if lost.is_some_and(|lost| replica_id <= lost) || replica_id < last {
             return Found::Gone;
         }

@@ -1,26 +1,66 @@
 //! Serves reads under the leader's lease, the time during which no other leader can be elected. Such reads need no messages, but rely on
 //! clocks that run at the same rate.
+//!
+//! This lease is much shorter than openraft's, which `failover` gives up when a leader's process has ended. A leader reads for one lease
+//! after it has *sent* a message that a quorum accepted. A replica holds back its vote, even that for itself, for one lease after the last
+//! message from any leader has *arrived*. Every new leader needs a vote from that quorum, so it is elected after those reads have ended.
+//! Only a leader that hands over its leadership releases the votes early, and it stops reading first.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use cirrus_proto::{Failure, Reason};
-use openraft::ReadPolicy;
+use openraft::LinearizerOption;
 use openraft::errors::{LinearizableReadError, RaftError};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::applied_index::AppliedIndex;
 use crate::executor::not_leader;
 use crate::read_index::no_quorum;
 use crate::types::Group;
 
-/// Returns once the lease proves that this node leads, and all committed entries are applied.
-pub(crate) async fn confirm_lease(shard_id: u32, group: &Group, applied: &AppliedIndex) -> Result<(), Failure> {
-    let linearizer = group.get_read_linearizer(ReadPolicy::LeaseRead).await.map_err(|error| match error {
-        RaftError::APIError(LinearizableReadError::ForwardToLeader(_)) => not_leader(shard_id),
-        RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => no_quorum(shard_id),
-        RaftError::Fatal(_) => Failure::new(Reason::NotLeader, format!("the replica of shard {shard_id} has stopped")),
-    })?;
-    if applied.next() > linearizer.read_log_id().index() {
-        return Ok(());
+/// The length of the lease. It is no setting, since reads would be stale if two nodes differed in it.
+const LENGTH: Duration = Duration::from_millis(150);
+
+/// Both sides of the lease, for one replica.
+pub(crate) struct Lease {
+    /// When the last message from a leader arrived, or else when the replica started.
+    renewed: Mutex<Instant>,
+}
+
+impl Lease {
+    pub(crate) fn new() -> Arc<Lease> {
+        Arc::new(Lease { renewed: Mutex::new(Instant::now()) })
     }
-    let stopped = |_| Failure::new(Reason::NotLeader, format!("the replica of shard {shard_id} has stopped"));
-    linearizer.await_ready(group).await.map_err(stopped)?;
-    Ok(())
+
+    /// Records a message from a leader. Call this before the group sees the message.
+    pub(crate) fn renew(&self) {
+        let mut renewed = self.renewed.lock();
+        *renewed = Instant::now();
+    }
+
+    /// Waits until no leader can read because of the messages that have arrived so far. Allows for clocks whose rates differ by a tenth.
+    pub(crate) async fn expired(&self) {
+        let ends = *self.renewed.lock() + LENGTH * 11 / 10;
+        tokio::time::sleep_until(ends).await;
+    }
+
+    /// Returns once the lease proves that this node leads, and all committed entries are applied. Renews a lease that has run out.
+    pub(crate) async fn confirm(&self, shard_id: u32, group: &Group, applied: &AppliedIndex) -> Result<(), Failure> {
+        let within_lease = LinearizerOption::new(Some(LENGTH), true);
+        let linearizer = group.get_read_linearizer(within_lease).await.map_err(|error| match error {
+            RaftError::APIError(LinearizableReadError::ForwardToLeader(_)) => not_leader(shard_id),
+            RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => no_quorum(shard_id),
+            RaftError::Fatal(_) => {
+                Failure::new(Reason::NotLeader, format!("the replica of shard {shard_id} has stopped"))
+            }
+        })?;
+        if applied.next() > linearizer.read_log_id().index() {
+            return Ok(());
+        }
+        let stopped = |_| Failure::new(Reason::NotLeader, format!("the replica of shard {shard_id} has stopped"));
+        linearizer.await_ready(group).await.map_err(stopped)?;
+        Ok(())
+    }
 }

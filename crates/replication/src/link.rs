@@ -221,13 +221,15 @@ impl Shared {
 async fn keep_connected(node: Node, shared: Arc<Shared>) {
     let mut pause = RECONNECT_MIN;
     let mut attempt = 0;
-    while !shared.peers.is_replaced(&node) {
+    let mut was_up = false;
+    while !shared.peers.is_replaced(&node) && !shared.peers.is_removed(node.node_id) {
         let addresses = shared.peers.addresses(&node);
         let address = &addresses[attempt % addresses.len()];
         let problem = match connect(&shared, &node, address).await {
             Ok((stream, reached)) => {
                 pause = RECONNECT_MIN;
                 attempt = 0;
+                was_up = true;
                 shared.peers.refused_by(node.node_id, None);
                 tracing::info!(peer = node.node_id, address, "link up");
                 let problem = carry(stream, &reached, &shared).await;
@@ -235,8 +237,12 @@ async fn keep_connected(node: Node, shared: Arc<Shared>) {
                 tracing::info!(peer = node.node_id, address, problem, "link down");
                 problem
             }
-            Err(problem) => {
+            Err(NoLink { problem, has_no_process }) => {
                 attempt += 1;
+                if has_no_process && std::mem::take(&mut was_up) {
+                    // The channel has no receiver once this node has stopped its groups.
+                    let _ = shared.peers.ended_processes().send(node.node_id);
+                }
                 problem
             }
         };
@@ -244,12 +250,36 @@ async fn keep_connected(node: Node, shared: Arc<Shared>) {
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(RECONNECT_MAX);
     }
-    shared.set_disconnected("the node lost its data and was filled anew".to_owned());
+    if shared.peers.is_removed(node.node_id) {
+        shared.peers.forget(node.node_id);
+    }
+    shared.set_disconnected("the node lost its data, or was removed".to_owned());
     shared.peers.refused_by(node.node_id, None);
 }
 
+/// Why a link could not be opened.
+struct NoLink {
+    problem: String,
+    /// Whether the peer's machine refused the connection, or a proxy in front of it closed the connection.
+    has_no_process: bool,
+}
+
+impl From<String> for NoLink {
+    fn from(problem: String) -> Self {
+        NoLink { problem, has_no_process: false }
+    }
+}
+
+impl From<std::io::Error> for NoLink {
+    fn from(error: std::io::Error) -> Self {
+        use std::io::ErrorKind::{ConnectionRefused, ConnectionReset, UnexpectedEof};
+        let has_no_process = matches!(error.kind(), ConnectionRefused | ConnectionReset | UnexpectedEof);
+        NoLink { problem: error.to_string(), has_no_process }
+    }
+}
+
 /// Connects, and waits until the peer has identified itself, since the kernel accepts connections even for a suspended process.
-async fn connect(shared: &Shared, node: &Node, address: &str) -> Result<(Socket, Node), String> {
+async fn connect(shared: &Shared, node: &Node, address: &str) -> Result<(Socket, Node), NoLink> {
     let peers = &shared.peers;
     let opening = pb::LinkOpening {
         from: Some(peers.greeting()),
@@ -263,17 +293,17 @@ async fn connect(shared: &Shared, node: &Node, address: &str) -> Result<(Socket,
         Ok::<_, std::io::Error>((stream, answer, asked.elapsed()))
     };
     let (stream, answer, round_trip) = match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
-        Ok(connected) => connected.map_err(|error| error.to_string())?,
-        Err(_) => return Err(format!("no link within {} ms", CONNECT_TIMEOUT.as_millis())),
+        Ok(connected) => connected?,
+        Err(_) => return Err(format!("no link within {} ms", CONNECT_TIMEOUT.as_millis()).into()),
     };
     if !answer.refused.is_empty() {
         peers.refused_by(node.node_id, Some(answer.refused.clone()));
-        return Err(format!("{address} refuses this node: {}", answer.refused));
+        return Err(format!("{address} refuses this node: {}", answer.refused).into());
     }
     let greeting = answer.from.unwrap_or_default();
     let reached = peers.meet(&greeting)?;
     if (reached.node_id, reached.incarnation) != (node.node_id, node.incarnation) {
-        return Err(format!("{reached} answered instead of node {}", node.node_id));
+        return Err(format!("{reached} answered instead of node {}", node.node_id).into());
     }
     // Compare the clocks before this node can receive a vote over this link and become a shard's leader.
     peers.clock().compare_with(node.node_id, greeting.clock_ms, round_trip);
@@ -317,6 +347,7 @@ where
                         if let Some(Body::Ping(ping)) = &frame.body {
                             shared.peers.space().note_peer(reached.node_id, ping.disk_low);
                             shared.peers.note_disk(reached.node_id, ping);
+                            shared.peers.leaders().note(reached, ping.leads.clone());
                         }
                         match frame.body {
                             Some(Body::Ping(ping)) if !shared.peers.is_still_current(reached, ping.last_record) => {
@@ -324,6 +355,7 @@ where
                             }
                             Some(Body::Ping(ping)) if frame.call_id == pinged.0 => {
                                 shared.peers.clock().compare_with(reached.node_id, ping.clock_ms, pinged.1.elapsed());
+                                shared.peers.note_round_trip(reached.node_id, pinged.1.elapsed());
                             }
                             Some(Body::Ping(_)) => {}
                             _ => shared.deliver(frame),

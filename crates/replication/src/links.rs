@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use crate::link::{PeerLink, Target};
 use crate::node::{Incarnation, Node};
 use crate::peers::Peers;
+use crate::transfer_budget::TransferBudget;
 
 /// All outgoing links of a node.
 pub(crate) struct Links {
@@ -19,15 +20,27 @@ pub(crate) struct Links {
     /// Replicas that have lost their data, as reported by their nodes.
     gone: Mutex<BTreeSet<Target>>,
     has_gone: AtomicBool,
+    budget: Arc<TransferBudget>,
 }
 
 impl Links {
     pub(crate) fn new(peers: Arc<Peers>, connector: Connector) -> Self {
-        Links { peers, connector, open: Mutex::default(), gone: Mutex::default(), has_gone: AtomicBool::new(false) }
+        Links {
+            budget: Arc::default(),
+            peers,
+            connector,
+            open: Mutex::default(),
+            gone: Mutex::default(),
+            has_gone: AtomicBool::new(false),
+        }
     }
 
     pub(crate) fn peers(&self) -> &Arc<Peers> {
         &self.peers
+    }
+
+    pub(crate) fn budget(&self) -> &Arc<TransferBudget> {
+        &self.budget
     }
 
     /// Returns what opens this node's connections.

@@ -32,6 +32,11 @@ pub(crate) fn founding_replica(nth: usize) -> u64 {
     nth as u64 + 1
 }
 
+/// Returns the index at which the log ended when a replica was added. 0 for a shard's first replicas.
+pub(crate) fn added_at(replica_id: u64) -> u64 {
+    replica_id.saturating_sub(LATER_REPLICAS_FROM)
+}
+
 /// A replica of a group.
 struct Member {
     replica_id: u64,
@@ -93,6 +98,23 @@ impl Shard {
     /// INVALID_FIELD if the node has no suitable learner; NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
     pub async fn promote(&self, node_id: u64, bound: Duration) -> Result<(), Failure> {
         let members = self.members();
+        let voters = voters_after(&members, node_id, Some(self.learner_on(&members, node_id)?));
+        self.change_members(voters, bound).await
+    }
+
+    /// Makes a node's voter a learner. If there is a `successor`, its learner becomes a voter in the same change. Only the leader can do
+    /// this.
+    ///
+    /// # Errors
+    /// INVALID_FIELD if the successor has no suitable learner; NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
+    pub async fn demote(&self, node_id: u64, successor: Option<u64>, bound: Duration) -> Result<(), Failure> {
+        let members = self.members();
+        let promoted = successor.map(|successor| self.learner_on(&members, successor)).transpose()?;
+        self.change_members(voters_after(&members, node_id, promoted), bound).await
+    }
+
+    /// Returns a node's learner, if it may become a voter.
+    fn learner_on(&self, members: &[Member], node_id: u64) -> Result<u64, Failure> {
         let on_node = |member: &&Member| member.node.node_id == node_id;
         let learner = members.iter().filter(on_node).rfind(|member| !member.votes && !member.is_gone);
         let keeps_place = members.iter().filter(on_node).any(|member| member.votes && !member.is_gone);
@@ -100,9 +122,16 @@ impl Shard {
             let text = format!("node {node_id} has no learner of shard {} that may vote", self.id());
             return Err(Failure::invalid_field("node_id", text));
         };
-        let staying = members.iter().filter(|member| member.votes && member.node.node_id != node_id);
-        let voters: BTreeSet<u64> = staying.map(|member| member.replica_id).chain([learner.replica_id]).collect();
-        self.change_members(voters, bound).await
+        Ok(learner.replica_id)
+    }
+
+    /// Removes a node's learners from the shard. Only the leader can do this.
+    ///
+    /// # Errors
+    /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
+    pub async fn remove_learner(&self, node_id: u64, bound: Duration) -> Result<(), Failure> {
+        let learners = self.members().into_iter().filter(|member| member.node.node_id == node_id && !member.votes);
+        self.change_members(ChangeMembers::RemoveNodes(learners.map(|member| member.replica_id).collect()), bound).await
     }
 
     /// Completes an interrupted change of voters, for example after the leader died. Until the change is complete, every decision needs a
@@ -162,7 +191,8 @@ impl Shard {
         change: impl Into<ChangeMembers<u64, Node>>,
         bound: Duration,
     ) -> Result<(), Failure> {
-        let change = self.group().change_membership(change, false);
+        // A voter that loses its vote stays as a learner, so that it hears of the change, whichever leader completes it.
+        let change = self.group().change_membership(change, true);
         self.bounded(bound, async { change.await.map_err(|error| self.change_failure(error)) }).await
     }
 
@@ -263,6 +293,12 @@ impl Shard {
         targets.sort_by(|a, b| b.cmp(a));
         targets.into_iter().map(|(_, id)| id).collect()
     }
+}
+
+/// Returns the voters without those on the node `leaving`, and with the replica `promoted`.
+fn voters_after(members: &[Member], leaving: u64, promoted: Option<u64>) -> BTreeSet<u64> {
+    let staying = members.iter().filter(|member| member.votes && member.node.node_id != leaving);
+    staying.map(|member| member.replica_id).chain(promoted).collect()
 }
 
 /// Whether the replica is a voter in all configurations of a membership. While a membership changes, it has two.

@@ -21,10 +21,13 @@ use tokio::time::Instant;
 use crate::append_window::{AppendWindow, entry_bytes};
 use crate::convert::{append_result_from_pb, append_to_pb, log_id_from_pb, log_id_to_pb, required_vote, vote_to_pb};
 use crate::followers::Followers;
+use crate::lease::Lease;
 use crate::link::{Call, LinkDown, PeerLink, Target};
 use crate::links::Links;
+use crate::membership::added_at;
 use crate::node::Node;
 use crate::snapshot::SnapshotSource;
+use crate::transfer_budget::TransferBudget;
 use crate::types::{AppendRequest, StreamAppendResult, TypeConfig, Vote};
 
 /// How long an append stream waits for a link that is down. Each failed attempt costs a read of up to a megabyte from the log.
@@ -39,6 +42,7 @@ pub(crate) struct NetworkFactory {
     pub(crate) shard_id: u32,
     pub(crate) links: Arc<Links>,
     pub(crate) followers: Arc<Followers>,
+    pub(crate) lease: Arc<Lease>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
@@ -64,6 +68,7 @@ impl NetworkFactory {
             links,
             term: followers.term(),
             followers,
+            lease: self.lease.clone(),
             single,
         }
     }
@@ -76,6 +81,7 @@ pub(crate) struct Network {
     link: Arc<PeerLink>,
     links: Arc<Links>,
     followers: Arc<Followers>,
+    lease: Arc<Lease>,
     /// The replica's term when this client was created.
     term: u64,
     /// Whether this client only sends heartbeats. If so, each of its streams has a single request, which is sent as one call with one
@@ -123,6 +129,9 @@ impl Network {
         pre_vote: bool,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if !pre_vote && !request.leadership_transfer {
+            self.lease.expired().await;
+        }
         let body = Body::Vote(pb::VoteRequest {
             vote: Some(vote_to_pb(&request.vote)),
             last_log_id: request.last_log_id.as_ref().map(log_id_to_pb),
@@ -188,7 +197,8 @@ impl NetStreamAppend<TypeConfig> for Network {
             let call = Arc::new(call);
             self.followers.streams_to(self.target.replica_id, &call);
             let window = Arc::new(AppendWindow::new(self.link.appends()));
-            let pump = AbortOnDrop(tokio::spawn(pump(self.target, call.clone(), window.clone(), input)));
+            let budget = self.links.budget().clone();
+            let pump = AbortOnDrop(tokio::spawn(pump(self.target, call.clone(), window.clone(), budget, input)));
             let (links, target) = (self.links.clone(), self.target);
             let stream = AppendStream { answers, call, window, links, target, _pump: pump };
             Ok(futures::stream::unfold(Some(stream), next_append_result).boxed())
@@ -209,7 +219,7 @@ impl Drop for AbortOnDrop {
 /// A request without entries only informs the follower about a commit. It waits a few milliseconds for other frames to the same node, and
 /// is dropped if one of them is a later request on the same stream. It gets no answer, since the answer to later entries covers everything
 /// before them.
-async fn pump<S>(target: Target, call: Arc<Call>, window: Arc<AppendWindow>, mut input: S)
+async fn pump<S>(target: Target, call: Arc<Call>, window: Arc<AppendWindow>, budget: Arc<TransferBudget>, mut input: S)
 where
     S: Stream<Item = AppendRequest> + Unpin,
 {
@@ -217,6 +227,10 @@ where
     let mut probed = false;
     while let Some(request) = input.next().await {
         let silent = request.entries.is_empty() && probed;
+        // Only entries that are older than the replica count as a copy of the shard's data. New writes must never wait for the budget.
+        if request.entries.first().is_some_and(|entry| entry.log_id.index < added_at(target.replica_id)) {
+            budget.spend(entry_bytes(&request)).await;
+        }
         if !silent {
             window.enter(entry_bytes(&request)).await;
         }

@@ -15,18 +15,21 @@
 //! copy.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use cirrus_proto::feature_level;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_storage::NodeLog;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
 use crate::clock::NodeClock;
 use crate::disk_health::DiskHealth;
 use crate::disk_space::DiskSpace;
+use crate::leaders::Leaders;
 use crate::link::SILENCE_MAX;
 use crate::node::{Incarnation, Node};
 
@@ -49,6 +52,12 @@ pub(crate) struct Peers {
     refusals: Mutex<BTreeMap<u64, String>>,
     /// Why this node refused links, and when it last logged each reason.
     logged: Mutex<BTreeMap<String, Instant>>,
+    leaders: Leaders,
+    /// Reports the ids of nodes whose processes have ended.
+    ended_processes: broadcast::Sender<u64>,
+    feature_level: AtomicU32,
+    /// The nodes that were removed from the cluster.
+    removed: Mutex<BTreeSet<u64>>,
 }
 
 struct Known {
@@ -61,6 +70,7 @@ struct Known {
     /// The highest log record number that this incarnation has reported.
     last_record: u64,
     disk: DiskHealth,
+    round_trip: Option<Duration>,
     /// When the node last reported a record since its latest start; `None` if it has not, or if its link has ended.
     heard: Option<Instant>,
     /// Another address at which the node may now be reachable.
@@ -91,6 +101,7 @@ impl Known {
             start_id: 0,
             last_record: 0,
             disk: DiskHealth::default(),
+            round_trip: None,
             heard: None,
             hint: String::new(),
         }
@@ -149,6 +160,10 @@ impl Peers {
             known: Mutex::default(),
             refusals: Mutex::default(),
             logged: Mutex::default(),
+            leaders: Leaders::default(),
+            ended_processes: broadcast::Sender::new(64),
+            feature_level: AtomicU32::new(feature_level::FIRST),
+            removed: Mutex::default(),
         }
     }
 
@@ -158,6 +173,14 @@ impl Peers {
 
     pub(crate) fn clock(&self) -> &Arc<NodeClock> {
         &self.clock
+    }
+
+    pub(crate) fn leaders(&self) -> &Leaders {
+        &self.leaders
+    }
+
+    pub(crate) fn ended_processes(&self) -> &broadcast::Sender<u64> {
+        &self.ended_processes
     }
 
     pub(crate) fn space(&self) -> &DiskSpace {
@@ -184,6 +207,7 @@ impl Peers {
             disk_failed: disk.has_failed,
             clock_ms: self.clock.system_ms(),
             disk_low: self.space.is_low(),
+            leads: self.leaders.own().borrow().clone(),
         }
     }
 
@@ -198,6 +222,7 @@ impl Peers {
             node: Some(self.own.clone().into()),
             start_record: self.start_record,
             start_id: self.start_id,
+            feature_level_max: feature_level::MAX,
             clock_ms: self.clock.system_ms(),
         }
     }
@@ -277,6 +302,7 @@ impl Peers {
         if node.node_id == self.own.node_id {
             return Err(format!("{} has the same id as the one at {}", self.own, node.address));
         }
+        self.check_may_take_part(&node, greeting)?;
         let known = self.known.lock();
         let Some(known) = known.get(&node.node_id) else { return Ok(node) };
         if known.replaced.contains(&node.incarnation) {
@@ -301,6 +327,9 @@ impl Peers {
 
     /// Whether an admitted node may still send requests. Returns false once this node knows that the caller was restarted or lost its data.
     pub(crate) fn is_still_admitted(&self, caller: &Caller) -> bool {
+        if self.is_removed(caller.node.node_id) {
+            return false;
+        }
         let (node, known) = (&caller.node, self.known.lock());
         let Some(known) = known.get(&node.node_id) else { return true };
         if known.replaced.contains(&node.incarnation) {
@@ -312,6 +341,7 @@ impl Peers {
 
     /// Records that the link to a node ended.
     pub(crate) fn link_ended(&self, node: &Node) {
+        self.leaders.forget(node.node_id);
         if let Some(known) = self.known.lock().get_mut(&node.node_id)
             && known.node == *node
         {
@@ -322,6 +352,9 @@ impl Peers {
     /// Stores the number of a node's last log record, as reported on its link. Returns false if the link must be closed, so that the node
     /// greets this one again.
     pub(crate) fn is_still_current(&self, node: &Node, last_record: u64) -> bool {
+        if self.is_removed(node.node_id) {
+            return false;
+        }
         let mut known = self.known.lock();
         let Some(known) = known.get_mut(&node.node_id) else { return true };
         if known.replaced.contains(&node.incarnation) {
@@ -345,6 +378,17 @@ impl Peers {
         if let Some(known) = self.known.lock().get_mut(&node_id) {
             known.disk = DiskHealth { wait: Duration::from_millis(ping.disk_wait_ms), has_failed: ping.disk_failed };
         }
+    }
+
+    pub(crate) fn note_round_trip(&self, node_id: u64, round_trip: Duration) {
+        if let Some(known) = self.known.lock().get_mut(&node_id) {
+            known.round_trip = Some(round_trip);
+        }
+    }
+
+    /// Returns how long the last ping to a running node took.
+    pub(crate) fn round_trip(&self, node_id: u64) -> Option<Duration> {
+        self.known.lock().get(&node_id).filter(|known| known.runs())?.round_trip
     }
 
     /// Returns the condition of each running node's disk.
@@ -401,7 +445,7 @@ impl Peers {
         let mut refusals = self.refusals.lock();
         match why {
             Some(why) => {
-                if why.ends_with(OLDER_COPY) {
+                if why.ends_with(OLDER_COPY) || why.ends_with(exclusion::REMOVED) {
                     self.outdated.send_replace(Some(why.clone()));
                 }
                 if refusals.get(&node_id) != Some(&why) {
@@ -429,5 +473,6 @@ impl Peers {
     }
 }
 
+mod exclusion;
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use cirrus_machine::{Machine, threads};
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::LogOwner;
-use cirrus_proto::limits::Limits;
+use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{SharedResources, StorageConfig};
 use parking_lot::Mutex;
@@ -21,6 +21,7 @@ use crate::completions::Completions;
 use crate::disk_health::{DiskHealth, stop_groups_if_log_fails};
 use crate::disk_space::{self, DiskSpace, ReadDiskUsage};
 use crate::evaluation::Evaluator;
+use crate::failover::replace_ended_leaders;
 use crate::followers::TRANSFERS_MAX;
 use crate::groups::Groups;
 use crate::link::Target;
@@ -60,7 +61,7 @@ pub struct ReplicationConfig {
     /// Settings for heartbeats, elections and snapshots.
     pub timing: Timing,
     /// The size of mailboxes, and limits for evaluation.
-    pub limits: Limits,
+    pub limits: CurrentLimits,
     /// Sizes of caches and buffers, which all shards of the node share.
     pub storage: StorageConfig,
     /// The machine on which the node runs.
@@ -114,6 +115,7 @@ impl Replication {
         config: ReplicationConfig,
         make_evaluator: MakeEvaluator,
     ) -> Result<(Arc<Replication>, mpsc::Receiver<WantedReplica>), Failure> {
+        describe_metrics();
         let problem = |error| Failure::internal(format!("{}: {error}", config.data_dir.display()));
         let resources = SharedResources::on(config.machine.disk.clone(), config.storage.clone())
             .map_err(|error| problem(error.to_string()))?;
@@ -144,8 +146,8 @@ impl Replication {
             log: log.clone(),
             links: Arc::new(Links::new(peers.clone(), config.machine.connector.clone())),
             timing: config.timing.clone(),
-            limits: config.limits,
-            reads: ReadIndex::new(config.limits.mailbox_commands),
+            limits: config.limits.clone(),
+            reads: ReadIndex::new(config.limits.get().mailbox_commands),
             completions: Completions::start(),
             transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)),
         };
@@ -154,6 +156,7 @@ impl Replication {
         let groups = Arc::new(Groups::new(log, restarted.then(|| Instant::now() + silence), wanted));
         let rounds = context.reads.clone().run(Arc::downgrade(&groups), context.links.clone(), silence);
         tokio::spawn(rounds);
+        tokio::spawn(replace_ended_leaders(Arc::downgrade(&groups), peers.clone()));
         tokio::spawn(stop_outdated(Arc::downgrade(&groups), peers.clone()));
         tokio::spawn(stop_groups_if_log_fails(Arc::downgrade(&groups)));
         tokio::spawn(keep_peer_records(Arc::downgrade(&peer_records), peers));
@@ -180,6 +183,11 @@ impl Replication {
     /// Returns the node's clock.
     pub fn clock(&self) -> &Arc<NodeClock> {
         self.context.links.peers().clock()
+    }
+
+    /// Returns the free space below which this node stores no new data.
+    pub fn disk_reserve_bytes(&self) -> u64 {
+        self.context.links.peers().space().reserved()
     }
 
     /// Returns the nodes whose disks are nearly full.
@@ -222,6 +230,45 @@ impl Replication {
         self.context.links.peers().learn(node, replaced);
     }
 
+    /// Refuses a node from now on, because it was removed from the cluster. If it is this node, all groups stop.
+    pub fn exclude_node(&self, node_id: u64) {
+        self.context.links.peers().remove(node_id);
+    }
+
+    /// Checks that a node was not removed, and that its program supports the cluster's feature level.
+    ///
+    /// # Errors
+    /// NODE_CONFLICT.
+    pub fn check_may_take_part(&self, node: &Node, greeting: &pb::Greeting) -> Result<(), Failure> {
+        let checked = self.context.links.peers().check_may_take_part(node, greeting);
+        checked.map_err(|why| Failure::new(Reason::NodeConflict, why))
+    }
+
+    /// Returns the feature level at which this node works.
+    pub fn feature_level(&self) -> u32 {
+        self.context.links.peers().feature_level()
+    }
+
+    /// Switches on the behaviour of a feature level. The data directory must already record that level.
+    pub fn raise_feature_level(&self, level: u32) {
+        self.context.links.peers().raise_feature_level(level);
+    }
+
+    /// Limits the rate at which this node copies data to other nodes' new replicas.
+    pub fn set_transfer_rate(&self, bytes_per_second: u64) {
+        self.context.links.budget().set_rate(bytes_per_second);
+    }
+
+    /// Returns the highest term in which another node claims to lead the shard, and that node.
+    pub fn reported_leader(&self, shard_id: u32) -> Option<(u64, Node)> {
+        self.context.links.peers().leaders().of(shard_id)
+    }
+
+    /// Returns how long the last ping to a running node took.
+    pub fn round_trip(&self, node_id: u64) -> Option<Duration> {
+        self.context.links.peers().round_trip(node_id)
+    }
+
     /// Returns a node's address at the latest start that this node knows about.
     pub fn latest_address(&self, node: &Node) -> String {
         self.context.links.peers().addresses(node).swap_remove(0)
@@ -232,7 +279,7 @@ impl Replication {
         self.context.links.peers().refusals()
     }
 
-    /// Returns the reason if the node runs on an older copy of its data. In that case, the node must not take part in any group.
+    /// Returns the reason if the node must not take part in any group: it runs on an older copy of its data, or was removed.
     pub fn outdated(&self) -> Option<String> {
         self.context.links.peers().outdated()
     }
@@ -259,6 +306,15 @@ impl Replication {
     /// has replaced it.
     pub fn lost_replicas(&self) -> BTreeMap<u32, String> {
         self.groups.lost()
+    }
+
+    /// Waits until nobody else starts or removes the shard's replica.
+    async fn lock_replica(&self, shard_id: u32) -> tokio::sync::MutexGuard<'_, ()> {
+        self.beginning[shard_id as usize % self.beginning.len()].lock().await
+    }
+
+    fn state_of(&self, shard_id: u32) -> PathBuf {
+        self.config.data_dir.join("shards").join(shard_id.to_string())
     }
 
     fn snapshots_of(&self, shard_id: u32) -> PathBuf {
@@ -335,6 +391,20 @@ impl Replication {
     }
 }
 
+fn describe_metrics() {
+    metrics::describe_histogram!("cirrus_batch_commands", "Commands in a proposal");
+    metrics::describe_histogram!("cirrus_commit_seconds", "From a proposal until the leader has applied it");
+    metrics::describe_histogram!("cirrus_evaluate_seconds", "Time for evaluating the commands of a proposal");
+    metrics::describe_histogram!("cirrus_read_index_reads", "Reads that one round of messages confirmed");
+    metrics::describe_counter!("cirrus_evaluator_panics_total", "Commands that caused a panic");
+    metrics::describe_counter!("cirrus_group_failures_total", "Raft groups that failed and were restarted");
+    metrics::describe_counter!("cirrus_proposals_applied_total", "Proposals that took effect");
+    metrics::describe_counter!("cirrus_proposals_skipped_total", "Proposals of deposed leaders that were skipped");
+    metrics::describe_counter!("cirrus_replicas_lost_total", "Replicas whose files were unusable");
+    metrics::describe_counter!("cirrus_replicas_removed_total", "Replicas that were deleted after a move");
+    metrics::describe_counter!("cirrus_early_elections_total", "Attempts to replace a leader whose process had ended");
+}
+
 /// Waits until a group fails, counts the failure in a metric, and restarts the group from its log and state. If a group keeps failing, the
 /// node fails.
 async fn supervise(replication: Arc<Replication>, shard: Arc<Shard>) {
@@ -350,7 +420,7 @@ async fn supervise(replication: Arc<Replication>, shard: Arc<Shard>) {
         // A restarted replica has forgotten which leader it granted a lease to, so it must not vote until that lease has expired.
         tokio::time::sleep(Duration::from_millis(replication.config.timing.election_max_ms)).await;
         match replication.restart_shard(shard_id, state.clone()).await {
-            Ok(_) => return tracing::warn!(shard = shard_id, "the group runs again"),
+            Ok(()) => return,
             Err(failure) => tracing::error!(shard = shard_id, %failure, "the group does not restart"),
         }
     }
@@ -370,5 +440,6 @@ async fn stop_outdated(groups: Weak<Groups>, peers: Arc<Peers>) {
 mod begin;
 mod hand_over;
 mod install;
+mod remove;
 #[cfg(test)]
 mod tests;

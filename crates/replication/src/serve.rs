@@ -18,9 +18,11 @@ use crate::convert::{
     Malformed, append_from_pb, append_result_to_pb, checked_log_id, log_id_to_pb, required_vote, vote_to_pb,
 };
 use crate::groups::{Found, Groups};
+use crate::lease::Lease;
 use crate::link::{SILENCE_MAX, Target};
 use crate::outbox::{Outbox, outbox};
 use crate::peers::{Caller, Peers};
+use crate::shard::Shard;
 use crate::types::{AppendRequest, Group};
 use crate::wire::{self, MessageReader};
 
@@ -46,9 +48,22 @@ where
     let (outbox, answers) = outbox();
     let problem = tokio::select! {
         written = wire::write_messages(writer, answers) => written.err(),
+        () = report_leadership(&peers, outbox.clone()) => None,
         read = read(&peers, groups, &peer, MessageReader::new(reader), outbox) => read.err(),
     };
     tracing::debug!(peer = %peer.node, problem = problem.map(tracing::field::display), "a link that was served ended");
+}
+
+/// Sends a ping whenever this node gains or loses a leadership, until the link breaks.
+async fn report_leadership(peers: &Peers, outbox: Outbox) {
+    let mut own = peers.leaders().own();
+    while own.changed().await.is_ok() {
+        // No ping of the peer has this number, so the peer does not take this one for an answer.
+        let frame = pb::LinkFrame { call_id: u64::MAX, body: Some(Body::Ping(peers.ping())), ..Default::default() };
+        if outbox.send(frame).await.is_err() {
+            return;
+        }
+    }
 }
 
 /// Checks that the caller wants to reach this node, and may send it requests.
@@ -135,9 +150,9 @@ impl Exchange {
     }
 
     /// Returns the addressed replica, and the highest term that a message to it may have.
-    fn replica(&self, groups: &Groups, may_begin: bool) -> Result<(Group, u64), Body> {
+    fn replica(&self, groups: &Groups, may_begin: bool) -> Result<(Arc<Shard>, u64), Body> {
         match groups.find(self.target, may_begin) {
-            Found::Here(shard) => Ok((shard.group().clone(), shard.term().saturating_add(TERM_AHEAD_MAX))),
+            Found::Here(shard) => Ok((shard.clone(), shard.term().saturating_add(TERM_AHEAD_MAX))),
             Found::Gone => Err(Body::Gone(pb::Blank {})),
             Found::NotHere(problem) => Err(Body::Failed(problem)),
         }
@@ -166,7 +181,7 @@ impl Exchange {
         let stream = match appends.get(&call_id) {
             Some(stream) => stream,
             None => match self.replica(groups, true) {
-                Ok((group, term_max)) => {
+                Ok((shard, term_max)) => {
                     appends.retain(|_, stream| !stream.requests.is_closed());
                     if appends.len() >= APPEND_STREAMS_MAX {
                         let problem = format!("{APPEND_STREAMS_MAX} append streams are open, which is the limit");
@@ -176,7 +191,7 @@ impl Exchange {
                         return self.answer(far_ahead(term)).await;
                     }
                     let (requests, receiver) = mpsc::channel(2 * APPENDS_IN_FLIGHT);
-                    tokio::spawn(run_appends(group, receiver, self));
+                    tokio::spawn(run_appends(shard.group().clone(), shard.lease().clone(), receiver, self));
                     appends.entry(call_id).or_insert(AppendStream { requests, term_max })
                 }
                 Err(answer) => return self.answer(answer).await,
@@ -193,11 +208,12 @@ impl Exchange {
     async fn answer_one(self, groups: Arc<Groups>, body: Body) {
         // Of these requests, only a leader's heartbeat may start a new replica.
         let answer = match self.replica(&groups, matches!(body, Body::Heartbeat(_))) {
-            Ok(_) if matches!(body, Body::Vote(_)) && !groups.may_vote() => {
+            // A leader that hands over its leadership has given up its lease.
+            Ok(_) if matches!(&body, Body::Vote(request) if !request.leader_transfer) && !groups.may_vote() => {
                 Body::Failed("this node restarted a moment ago and does not vote yet".to_owned())
             }
             Ok((_, term_max)) if term_of(&body) > term_max => far_ahead(term_of(&body)),
-            Ok((group, _)) => answer_one(&group, body).await.unwrap_or_else(Body::Failed),
+            Ok((shard, _)) => answer_one(&shard, body).await.unwrap_or_else(Body::Failed),
             Err(answer) => answer,
         };
         self.answer(answer).await;
@@ -218,11 +234,12 @@ fn far_ahead(term: u64) -> Body {
     Body::Failed(format!("term {term} is more than {TERM_AHEAD_MAX} ahead"))
 }
 
-async fn run_appends(group: Group, requests: mpsc::Receiver<Appended>, asked: Exchange) {
+async fn run_appends(group: Group, lease: Arc<Lease>, requests: mpsc::Receiver<Appended>, asked: Exchange) {
     // Results arrive in the order of their requests, so the front of this queue shows whether the next result belongs to a silent request.
     let silent: Arc<Mutex<VecDeque<bool>>> = Arc::default();
     let asks = silent.clone();
     let requests = Box::pin(ReceiverStream::new(requests).map(move |Appended { request, silent }| {
+        lease.renew();
         asks.lock().push_back(silent);
         request
     }));
@@ -238,22 +255,27 @@ async fn run_appends(group: Group, requests: mpsc::Receiver<Appended>, asked: Ex
     asked.answer(Body::AppendEnd(pb::Blank {})).await;
 }
 
-async fn answer_one(group: &Group, body: Body) -> Result<Body, String> {
+async fn answer_one(shard: &Shard, body: Body) -> Result<Body, String> {
+    let group = shard.group();
     match body {
         Body::Heartbeat(request) => {
             let request = append_from_pb(request).map_err(text)?;
             let previous = request.prev_log_id;
             let last = request.entries.last().map(|entry| entry.log_id).or(previous);
+            shard.lease().renew();
             let response = group.append_entries(request).await.map_err(text)?;
             Ok(Body::HeartbeatResponse(append_result_to_pb(response.into_stream_result(previous, last))))
         }
         Body::Vote(request) => {
-            let pre_vote = request.pre_vote;
+            let (pre_vote, is_transfer) = (request.pre_vote, request.leader_transfer);
             let vote = required_vote(&request.vote, "VoteRequest").map_err(text)?;
             let last = checked_log_id(&request.last_log_id, vote.leader_id().term, "VoteRequest").map_err(text)?;
             let request = VoteRequest { vote, last_log_id: last, leadership_transfer: request.leader_transfer };
             let response =
                 if pre_vote { group.pre_vote(request).await } else { group.vote(request).await }.map_err(text)?;
+            if response.vote_granted && !pre_vote && !is_transfer {
+                shard.lease().expired().await;
+            }
             Ok(Body::VoteResponse(pb::VoteResponse {
                 vote: Some(vote_to_pb(&response.vote)),
                 last_log_id: response.last_log_id.as_ref().map(log_id_to_pb),

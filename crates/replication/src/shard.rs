@@ -1,5 +1,6 @@
 //! A shard's replica on this node: its group, its state and its executor.
 
+mod leadership;
 mod report;
 mod space;
 mod submitted;
@@ -12,7 +13,7 @@ use std::time::Duration;
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, SweepExpired};
-use cirrus_proto::limits::Limits;
+use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{NodeLog, ShardLog, ShardState, create_directory};
 use openraft::ServerState;
@@ -28,7 +29,7 @@ use crate::evaluation::{Evaluation, Evaluator, Make};
 use crate::executor::{Executor, Meters};
 use crate::followers::Followers;
 use crate::leader_contact::announce;
-use crate::lease::confirm_lease;
+use crate::lease::Lease;
 use crate::links::Links;
 use crate::log::LogStore;
 use crate::mailbox::{CommandResult, Envelope, Mailbox, Message};
@@ -52,16 +53,19 @@ pub struct Shard {
     group: Group,
     state: Arc<ShardState>,
     clock: Arc<ShardClock>,
-    limits: Limits,
+    limits: CurrentLimits,
     mailbox: Mailbox,
     log: ShardLog,
     log_bytes: metrics::Gauge,
     followers: Arc<Followers>,
+    lease: Arc<Lease>,
     reads: Arc<ReadIndex>,
     applied: Arc<AppliedIndex>,
     apply_stops: Arc<ApplyStops>,
     leader: watch::Receiver<LeaderView>,
     stopping: AtomicBool,
+    /// Whether the replica starts no more elections, because its node is about to stop.
+    resigned: AtomicBool,
     /// Whether the group is being stopped only to be started again.
     restarting: AtomicBool,
     executor: parking_lot::Mutex<Option<tokio::task::JoinHandle<()>>>,
@@ -81,12 +85,27 @@ pub struct LeaderView {
     pub is_overdue: bool,
 }
 
+impl LeaderView {
+    /// Returns the error that redirects a caller: NOT_LEADER with the leader's address, or NO_LEADER.
+    pub fn redirect(&self, shard_id: u32, address_of: impl FnOnce(&Node) -> String) -> Failure {
+        match &self.leader {
+            Some(node) if !self.is_here => {
+                let address = address_of(node);
+                let text = format!("shard {shard_id} is led by node {} at {address}", node.node_id);
+                Failure::new(Reason::NotLeader, text).with("leader", &address).with("leader_node_id", node.node_id)
+            }
+            _ => Failure::new(Reason::NoLeader, format!("shard {shard_id} has no leader at the moment"))
+                .retry_after(Duration::from_millis(50)),
+        }
+    }
+}
+
 /// Resources and limits that all replicas of a node share.
 pub(crate) struct ShardContext {
     pub(crate) log: Arc<NodeLog>,
     pub(crate) links: Arc<Links>,
     pub(crate) timing: Timing,
-    pub(crate) limits: Limits,
+    pub(crate) limits: CurrentLimits,
     pub(crate) reads: Arc<ReadIndex>,
     pub(crate) completions: Completions,
     /// Limits the number of snapshots that are being sent to followers.
@@ -114,11 +133,17 @@ impl Shard {
         let config =
             context.timing.raft_config(shard_id).map_err(|error| Failure::invalid_field("replication", error))?;
         let followers = Followers::new(shard_id, log.clone(), context.transfers.clone());
-        let network = NetworkFactory { shard_id, links: context.links.clone(), followers: followers.clone() };
+        let lease = Lease::new();
+        let network = NetworkFactory {
+            shard_id,
+            lease: lease.clone(),
+            links: context.links.clone(),
+            followers: followers.clone(),
+        };
         let group = Group::new(replica_id, config, network, log_store, state_machine)
             .await
             .map_err(|fatal| Failure::internal(format!("shard {shard_id} does not start: {fatal}")))?;
-        let (mailbox, inbox) = Mailbox::new(context.limits.mailbox_commands);
+        let (mailbox, inbox) = Mailbox::new(context.limits.get().mailbox_commands);
         let clock = ShardClock::new(context.links.peers().clock().clone());
         let executor = Executor {
             shard_id,
@@ -130,7 +155,7 @@ impl Shard {
                 make_evaluator,
                 state.clone(),
                 clock.clone(),
-                context.limits,
+                context.limits.clone(),
                 inbox.places(),
             ),
             mailbox: mailbox.clone(),
@@ -139,9 +164,12 @@ impl Shard {
         };
         let (known_sender, known) = watch::channel(LeaderView::default());
         let links = context.links.clone();
-        tokio::spawn(follow_leadership(replica_id, group.clone(), mailbox.clone(), links, known_sender));
+        tokio::spawn(leadership::follow_leadership(replica_id, group.clone(), mailbox.clone(), links, known_sender));
         let (leader_sender, leader) = watch::channel(LeaderView::default());
         tokio::spawn(announce(replica_id, group.clone(), context.timing.patience(), known, leader_sender));
+        tokio::spawn(leadership::publish(shard_id, leader.clone(), context.links.clone()));
+        // An alert on an increase needs the value before the first failure.
+        metrics::counter!("cirrus_group_failures_total", "shard" => shard_id.to_string()).increment(0);
         Ok(Arc::new(Shard {
             id: shard_id,
             replica_id,
@@ -149,16 +177,18 @@ impl Shard {
             group,
             state,
             clock,
-            limits: context.limits,
+            limits: context.limits.clone(),
             mailbox,
             log,
             log_bytes: metrics::gauge!("cirrus_shard_log_bytes", "shard" => shard_id.to_string()),
             followers,
+            lease,
             reads: context.reads.clone(),
             applied,
             apply_stops,
             leader,
             stopping: AtomicBool::new(false),
+            resigned: AtomicBool::new(false),
             restarting: AtomicBool::new(false),
             executor: parking_lot::Mutex::new(Some(tokio::spawn(executor.run()))),
         }))
@@ -193,6 +223,10 @@ impl Shard {
 
     pub(crate) fn log_bytes(&self) -> &metrics::Gauge {
         &self.log_bytes
+    }
+
+    pub(crate) fn lease(&self) -> &Arc<Lease> {
+        &self.lease
     }
 
     pub(crate) fn followers(&self) -> &Followers {
@@ -236,6 +270,16 @@ impl Shard {
     /// Whether this replica considers itself the leader, even if it cannot reach a quorum.
     pub(crate) fn believes_to_lead(&self) -> bool {
         self.group.server_metrics().borrow_watched().state == ServerState::Leader
+    }
+
+    /// Keeps this replica from starting elections.
+    pub(crate) fn resign(&self) {
+        self.resigned.store(true, Ordering::Relaxed);
+        self.group.runtime_config().elect(false);
+    }
+
+    pub(crate) fn has_resigned(&self) -> bool {
+        self.resigned.load(Ordering::Relaxed)
     }
 
     /// Returns the number of commands that wait for the executor.
@@ -288,7 +332,7 @@ impl Shard {
     /// # Errors
     /// Like [`Shard::read_barrier`].
     pub async fn lease_barrier(&self, deadline: Instant) -> Result<(), Failure> {
-        let confirmed = confirm_lease(self.id, &self.group, &self.applied);
+        let confirmed = self.lease.confirm(self.id, &self.group, &self.applied);
         self.bounded_read(deadline, confirmed).await
     }
 
@@ -348,15 +392,7 @@ impl Shard {
     /// Returns the error that redirects a caller: NOT_LEADER with the leader's address, or NO_LEADER.
     pub fn elsewhere(&self) -> Failure {
         let view = self.leader.borrow().clone();
-        match view.leader {
-            Some(node) if !view.is_here => {
-                let address = self.links.peers().addresses(&node).swap_remove(0);
-                let text = format!("shard {} is led by node {} at {address}", self.id, node.node_id);
-                Failure::new(Reason::NotLeader, text).with("leader", &address).with("leader_node_id", node.node_id)
-            }
-            _ => Failure::new(Reason::NoLeader, format!("shard {} has no leader at the moment", self.id))
-                .retry_after(Duration::from_millis(50)),
-        }
+        view.redirect(self.id, |node| self.links.peers().addresses(node).swap_remove(0))
     }
 
     /// Waits until this replica has applied `index`.
@@ -428,70 +464,6 @@ impl Shard {
         }
         if let Err(error) = self.group.shutdown().await {
             tracing::error!(shard = self.id, %error, "the group did not stop cleanly");
-        }
-    }
-}
-
-/// Notifies the executor when this replica starts or stops leading, and announces the shard's leader through `leader`.
-async fn follow_leadership(
-    replica_id: u64,
-    group: Group,
-    mailbox: Mailbox,
-    links: Arc<Links>,
-    leader: watch::Sender<LeaderView>,
-) {
-    let mut server = group.server_metrics();
-    let mut data = group.data_metrics();
-    let mut leading: Option<u64> = None;
-    let mut told = false;
-    loop {
-        let (now_leading, view) = {
-            let metrics = server.borrow_watched();
-            // Open a follower's links in advance. If an election first had to wait for connections, it would fail, and the next one would
-            // only begin after another timeout.
-            let own = links.peers().own().node_id;
-            for (_, node) in metrics.membership_config.membership().nodes().filter(|(_, node)| node.node_id != own) {
-                links.to(node);
-            }
-            let term = metrics.vote.leader_id().term;
-            let leads = metrics.state == ServerState::Leader && metrics.current_leader == Some(replica_id);
-            // If the leader is an earlier replica on this node, whose data was lost, it no longer leads.
-            let leader = metrics
-                .current_leader
-                .and_then(|id| metrics.membership_config.membership().get_node(&id).cloned())
-                .filter(|node| leads || node.node_id != own);
-            (leads.then_some(term), LeaderView { term, leader, is_here: leads, is_overdue: false })
-        };
-        if now_leading != leading {
-            if let Some(term) = leading {
-                mailbox.tell(Message::Follow { term });
-            }
-            (leading, told) = (now_leading, false);
-        }
-        // A new leader may evaluate only once it has applied everything up to the first entry of its term. Otherwise it could miss effects
-        // that earlier leaders acknowledged.
-        if let Some(term) = leading
-            && !told
-            && data.borrow_watched().last_applied.is_some_and(|applied| applied.leader_id.term == term)
-        {
-            mailbox.tell(Message::Lead { term });
-            told = true;
-        }
-        // Announce this leader only once its executor accepts commands.
-        let announced =
-            if leading.is_some() && !told { LeaderView { leader: None, is_here: false, ..view } } else { view };
-        leader.send_if_modified(|current| {
-            let changed = *current != announced;
-            *current = announced;
-            changed
-        });
-        let stopped = if leading.is_some() && !told {
-            tokio::select! { changed = server.changed() => changed.is_err(), changed = data.changed() => changed.is_err() }
-        } else {
-            server.changed().await.is_err()
-        };
-        if stopped {
-            return;
         }
     }
 }

@@ -31,6 +31,7 @@ use crate::link::Target;
 use crate::links::Links;
 use crate::node::Node;
 use crate::snapshot::{SnapshotDirectory, fresh_path};
+use crate::transfer_budget::TransferBudget;
 use crate::types::{SnapshotMeta, Vote};
 use crate::wire::MESSAGE_BYTES_MAX;
 
@@ -61,7 +62,7 @@ pub(crate) async fn send(
     let cluster_id = links.peers().greeting().cluster_id.parse().map_err(text)?;
     request.metadata_mut().insert(CLUSTER_METADATA, cluster_id);
     let sent = Arc::new(AtomicU64::new(0));
-    let outlet = Outlet { sender, sent: sent.clone() };
+    let outlet = Outlet { sender, sent: sent.clone(), budget: links.budget().clone() };
     let reading = async {
         let result = read_all(target, vote, &meta, &files, outlet).await;
         if let Err(problem) = &result {
@@ -102,6 +103,7 @@ async fn standstill(sent: &AtomicU64) -> String {
 struct Outlet {
     sender: mpsc::Sender<pb::SnapshotChunk>,
     sent: Arc<AtomicU64>,
+    budget: Arc<TransferBudget>,
 }
 
 impl Outlet {
@@ -162,6 +164,7 @@ async fn read_file(disk: Arc<dyn Disk>, path: PathBuf, bytes: u64, outlet: &Outl
         let (data, crc32c) = blocking(read).await?;
         offset += length as u64;
         whole = crc32c::crc32c_combine(whole, crc32c, length);
+        outlet.budget.spend(length).await;
         metrics::counter!("cirrus_snapshot_sent_bytes_total").increment(length as u64);
         outlet.emit(Part::FileChunk(pb::FileChunk { data, crc32c })).await?;
     }

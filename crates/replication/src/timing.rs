@@ -17,7 +17,7 @@ pub struct Timing {
     /// Minimum of the random time that a follower waits before it starts an election, in milliseconds. A follower that no longer hears from
     /// its leader first waits until the leader's lease has expired (`election_max_ms`), and then for this random time.
     pub election_min_ms: u64,
-    /// Maximum of that random time, and length of the leader's lease, in milliseconds.
+    /// Maximum of that random time, and length of openraft's lease, in milliseconds.
     pub election_max_ms: u64,
     /// Number of entries after which a shard takes a new snapshot.
     pub snapshot_log_entries: u64,
@@ -40,7 +40,7 @@ pub struct Timing {
 impl Default for Timing {
     fn default() -> Self {
         Timing {
-            // With these defaults, a dead leader is replaced after 1.0 to 1.2 s, or after 1.8 s if the first votes were split.
+            // With these defaults, a silent leader is replaced after 1.0 to 1.2 s, or after 1.8 s if the first votes were split.
             heartbeat_ms: 100,
             election_min_ms: 400,
             election_max_ms: 600,

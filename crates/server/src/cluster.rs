@@ -5,7 +5,7 @@ use std::sync::Arc;
 use cirrus_cluster::Routed;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::cluster_server::Cluster;
-use cirrus_proto::v1::{StatusRequest, StatusResponse, VerifyRequest, VerifyResponse};
+use cirrus_proto::v1::{self, StatusRequest, StatusResponse, VerifyRequest, VerifyResponse};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
@@ -13,7 +13,7 @@ use crate::edge::{Arrival, Edge};
 use crate::handlers::handlers;
 use crate::verify::Verifications;
 
-/// Reports the cluster's state, as this node sees it.
+/// Reports the cluster's state, and changes its nodes and settings.
 pub(crate) struct ClusterService {
     edge: Arc<Edge>,
     verifications: Verifications,
@@ -31,6 +31,15 @@ handlers! {
     }
 
     status Status(StatusRequest) -> StatusResponse: report_status;
+    add_node AddNode(v1::AddNodeRequest) -> v1::AddNodeResponse: node;
+    drain_node DrainNode(v1::DrainNodeRequest) -> v1::DrainNodeResponse: node;
+    remove_node RemoveNode(v1::RemoveNodeRequest) -> v1::RemoveNodeResponse: node;
+    get_plan GetPlan(v1::GetPlanRequest) -> v1::GetPlanResponse: node;
+    pause_moves PauseMoves(v1::PauseMovesRequest) -> v1::PauseMovesResponse: node;
+    list_events ListEvents(v1::ListEventsRequest) -> v1::ListEventsResponse: node;
+    get_settings GetSettings(v1::GetSettingsRequest) -> v1::GetSettingsResponse: node;
+    change_settings ChangeSettings(v1::ChangeSettingsRequest) -> v1::ChangeSettingsResponse: node;
+    finalize_upgrade FinalizeUpgrade(v1::FinalizeUpgradeRequest) -> v1::FinalizeUpgradeResponse: node;
 }
 
 impl ClusterService {
@@ -38,8 +47,8 @@ impl ClusterService {
         ClusterService { edge, verifications, rpcs: Rpcs::new() }
     }
 
-    async fn report_status(&self, _: Arrival, _: StatusRequest) -> Result<Routed<StatusResponse>, Failure> {
+    async fn report_status(&self, _: Arrival, request: StatusRequest) -> Result<Routed<StatusResponse>, Failure> {
         self.edge.node.check_speaks_for_cluster()?;
-        Ok(Routed::anywhere(self.edge.node.status()))
+        Ok(Routed::anywhere(self.edge.node.status_in(request.scope()).await))
     }
 }

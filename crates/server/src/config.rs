@@ -21,6 +21,7 @@ mod log;
 mod procedures;
 mod replication;
 mod scheduling;
+mod shared;
 mod sql;
 mod storage;
 #[cfg(test)]
@@ -80,6 +81,11 @@ pub struct ServerConfig {
     pub expect: u32,
     /// Number of data shards in a cluster that this node creates. Ignored in an existing cluster.
     pub shards: u32,
+    /// The node's failure zone, such as its rack or availability zone. The replicas of a shard are spread over as many zones as possible.
+    #[serde(deserialize_with = "text_or_number")]
+    pub zone: String,
+    /// Keeps the way back to the previous version open after an upgrade, until `cirrus upgrade finalize` is run.
+    pub preserve_downgrade: bool,
     /// Number of threads that serve requests and replicate data. 0: depends on the number of processors.
     pub worker_threads: usize,
     /// How the kernel schedules all threads of the node.
@@ -115,6 +121,8 @@ impl Default for ServerConfig {
             join: Vec::new(),
             expect: 0,
             shards: 8,
+            zone: String::new(),
+            preserve_downgrade: false,
             worker_threads: 0,
             scheduling: Scheduling::default(),
             idle_poll_us: 200,
@@ -187,6 +195,20 @@ fn list_or_commas<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Stri
         ListOrText::Text(text) => text.split(',').map(str::to_owned).collect(),
     };
     Ok(items.into_iter().map(|item| item.trim().to_owned()).filter(|item| !item.is_empty()).collect())
+}
+
+/// Reads a name, which may look like a number.
+fn text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum TextOrNumber {
+        Text(String),
+        Number(u64),
+    }
+    Ok(match TextOrNumber::deserialize(deserializer)? {
+        TextOrNumber::Text(text) => text,
+        TextOrNumber::Number(number) => number.to_string(),
+    })
 }
 
 fn text_variable((name, value): (std::ffi::OsString, std::ffi::OsString)) -> Option<(String, String)> {

@@ -7,7 +7,6 @@ use cirrus_cluster::{ClusterNode, Routed};
 use cirrus_proto::internal::v1::{
     Command, CommandFailure, Query, QueryResult, Reply, command, query, query_result, reply,
 };
-use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{ReadConsistency, RequestId};
 use cirrus_proto::{FORWARDED_METADATA, Failure, LEADER_METADATA, Reason};
 use prost::Message;
@@ -27,7 +26,6 @@ use crate::routing;
 /// The state that all services share.
 pub(crate) struct Edge {
     pub(crate) node: Arc<ClusterNode>,
-    pub(crate) limits: Limits,
     pub(crate) deadlines: DeadlinePolicy,
     pub(crate) requests: Admission,
 }
@@ -139,7 +137,7 @@ impl Edge {
 
     /// Validates a command, and returns its shard.
     pub(crate) fn route(&self, command: &Command) -> Result<u32, Failure> {
-        cirrus_engine::validate(command, &self.limits)?;
+        cirrus_engine::validate(command, &self.node.limits())?;
         routing::shard_of_command(command, |key| self.node.shard_of(key))
     }
 

@@ -47,7 +47,6 @@ impl Front {
         let limits = &config.limits;
         let edge = Arc::new(Edge {
             node: Arc::clone(node),
-            limits: limits.limits(),
             deadlines: DeadlinePolicy {
                 default: Duration::from_millis(limits.deadline_default_ms),
                 longest: Duration::from_millis(limits.deadline_max_ms),
@@ -65,7 +64,11 @@ impl Front {
         let logs = Logs::new(Arc::clone(&edge), config.procedures.log_followers, stop.streams.subscribe());
         let procedures = Arc::new(ProceduresService::new(Arc::clone(&edge), logs));
         let verifications = Verifications::new(Arc::clone(&edge), stop.streams.subscribe());
-        let http = http::Services { key_value: Arc::clone(&key_value), procedures: Arc::clone(&procedures) };
+        let http = http::Services {
+            node: Arc::clone(node),
+            key_value: Arc::clone(&key_value),
+            procedures: Arc::clone(&procedures),
+        };
         let grpc = grpc::services(&edge, incoming, key_value, procedures, verifications, sql, health)?;
         Ok(Front { edge, grpc, http, under_way })
     }

@@ -61,7 +61,7 @@ impl KeyValueService {
 
     async fn read(&self, arrival: Arrival, request: GetRequest) -> Result<Routed<GetResponse>, Failure> {
         let edge = &self.edge;
-        check_key(&request.key, &edge.limits)?;
+        check_key(&request.key, &edge.node.limits())?;
         check_consistency(request.consistency)?;
         let shard_id = edge.node.shard_of(&request.key)?;
         let consistency = request.consistency;

@@ -41,7 +41,7 @@ mod handlers;
 mod http;
 mod incoming;
 mod key_value;
-pub mod logging;
+mod logging;
 mod logs;
 mod node;
 mod observation;

@@ -1,18 +1,52 @@
-//! Writes `tracing` events to standard error, with a filter, as text or JSON.
+//! Writes `tracing` events to standard error or a file, with a filter, as text or JSON.
 
-use std::io::IsTerminal as _;
+use std::fs::{File, OpenOptions};
+use std::io::{self, IsTerminal as _, Write};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
+use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
 use crate::config::{LogFormat, LogSection};
+use crate::serve::ServeError;
 
-/// Sends the process's log messages to standard error. Does nothing if the process already has a subscriber, for example in a test with
-/// several nodes.
-pub fn initialise(section: &LogSection) -> Result<(), tracing_subscriber::filter::ParseError> {
+/// Where the log goes: to the open file, or else to standard error.
+struct Destination(Mutex<Option<File>>);
+
+impl Write for &Destination {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match &mut *self.0.lock() {
+            // If the file's disk is full, the line should at least appear somewhere.
+            Some(file) => file.write_all(bytes).or_else(|_| io::stderr().write_all(bytes))?,
+            None => io::stderr().write_all(bytes)?,
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+// Simulated nodes do not set up a log.
+#[allow(clippy::disallowed_methods)]
+fn open(path: &str) -> Result<Option<File>, ServeError> {
+    let opened = (!path.is_empty()).then(|| OpenOptions::new().create(true).append(true).open(path));
+    opened.transpose().map_err(|error| ServeError::Log(format!("cannot open {path}: {error}")))
+}
+
+/// Sets up the process's log, unless it already has one, as in a test with several nodes. From now on, SIGHUP no longer ends the process.
+/// Returns the task that reopens the file on this signal.
+pub(crate) fn initialise(section: &LogSection) -> Result<impl Future<Output = ()> + use<>, ServeError> {
+    let path = section.file.clone();
+    let destination = Arc::new(Destination(Mutex::new(open(&path)?)));
     let builder = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::try_new(&section.filter)?)
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal());
+        .with_writer(Arc::clone(&destination))
+        // Otherwise a failed write is reported with `eprintln!`, which panics once the terminal has been closed.
+        .log_internal_errors(false)
+        .with_ansi(path.is_empty() && io::stderr().is_terminal());
     let installed = match section.format {
         LogFormat::Text => builder.try_init(),
         LogFormat::Json => builder.json().try_init(),
@@ -20,5 +54,16 @@ pub fn initialise(section: &LogSection) -> Result<(), tracing_subscriber::filter
     if installed.is_err() {
         tracing::debug!("tracing was set up before; its settings stay");
     }
-    Ok(())
+    let mut hangups = signal(SignalKind::hangup()).map_err(|error| ServeError::Log(format!("SIGHUP: {error}")))?;
+    Ok(async move {
+        while hangups.recv().await.is_some() {
+            match open(&path) {
+                Ok(file) => {
+                    *destination.0.lock() = file;
+                    tracing::info!("reopened the log after SIGHUP");
+                }
+                Err(error) => tracing::error!(%error, "the log continues in its old file"),
+            }
+        }
+    })
 }

@@ -47,7 +47,7 @@ impl NodeService {
         let (kind, applied_index) = match kind {
             Some(execute_request::Kind::Command(command)) => {
                 // The sender has validated the command with its own limits, but this node's limits may be different.
-                cirrus_engine::validate(&command, &self.edge.limits)?;
+                cirrus_engine::validate(&command, &self.edge.node.limits())?;
                 node.check_forwarded(shard_id, &command).await?;
                 let executed = node.command_with_index(shard_id, command, deadline, false).await?.value;
                 (execute_response::Kind::Reply(executed.reply), executed.applied_index)
@@ -113,8 +113,7 @@ impl Node for NodeService {
         &self,
         request: Request<DescribeReplicaRequest>,
     ) -> Result<Response<DescribeReplicaResponse>, Status> {
-        let replica = self.edge.node.local_replica(request.into_inner().shard_id);
-        Ok(Response::new(DescribeReplicaResponse { replica }))
+        Ok(Response::new(self.edge.node.local_replica(request.into_inner().shard_id)))
     }
 
     // This node sets no deadline, since hashing takes as long as reading the whole replica. Hashing stops when the caller disconnects.

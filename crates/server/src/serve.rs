@@ -37,6 +37,9 @@ pub enum ServeError {
     /// The log filter is unusable.
     #[error("configuration: log.filter: {0}")]
     LogFilter(#[from] tracing_subscriber::filter::ParseError),
+    /// The log's file or its signal cannot be set up.
+    #[error("log: {0}")]
+    Log(String),
     /// The recorder for metrics cannot be installed.
     #[error("metrics: {0}")]
     Metrics(String),
@@ -65,7 +68,7 @@ pub enum ServeError {
 /// Fails if the node cannot start, or if its gRPC server fails. Only the probes report other problems.
 pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Result<(), ServeError> {
     validation::validate(&config)?;
-    logging::initialise(&config.log)?;
+    let reopening = logging::initialise(&config.log)?;
     let recorder = observation::recorder().map_err(ServeError::Metrics)?;
     let connections_max = config.limits.connections.min(connections_by_files());
 
@@ -74,6 +77,7 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Re
     let stop = Stop::new();
     // Dropping this set ends the background tasks, no matter how the function returns.
     let mut background = JoinSet::new();
+    background.spawn(reopening);
     background.spawn(observation::upkeep(recorder.clone()));
     background.spawn(supervisor::follow(stop.state.subscribe()));
     // Start the HTTP listener first, so that it answers probes while storage is being opened.
@@ -187,6 +191,9 @@ pub(crate) fn node_config(
         http_address,
         join: config.join.clone(),
         shard_count: config.shards,
+        zone: config.zone.clone(),
+        preserve_downgrade: config.preserve_downgrade,
+        shared_settings: config.shared_settings(),
         limits: config.limits.limits(),
         sql: config.sql.limits(),
         timing: config.replication.timing(),

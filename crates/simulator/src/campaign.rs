@@ -32,7 +32,11 @@ const REPEAT_EVERY: u64 = 100;
 
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total` is not among them: openraft already
 /// refuses the proposals of a deposed leader, so that its fence is only a second barrier.
-const RARE_PATHS: [(&str, &str); 12] = [
+const RARE_PATHS: [(&str, &str); 16] = [
+    ("operator_drains", "nodes that were drained"),
+    ("operator_deaths", "dead nodes that were replaced without a command"),
+    ("cirrus_replicas_removed_total", "replicas that moved away"),
+    ("cirrus_early_elections_total", "early elections"),
     ("cirrus_group_failures_total", "groups that failed"),
     ("cirrus_log_failures_total", "logs that failed"),
     ("cirrus_replicas_lost_total", "replicas whose data was unusable"),

@@ -79,6 +79,9 @@ impl Process {
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) nodes: usize,
+    /// Whether the cluster begins with one of its nodes, and an operator adds and removes nodes.
+    pub(crate) resizes: bool,
+    pub(crate) replace_after_seconds: u64,
     pub(crate) shards: u32,
     /// How long a shard keeps replies for clients that do not return, in milliseconds.
     pub(crate) session_idle_ms: u64,
@@ -92,10 +95,14 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    pub(crate) fn draw(dice: &mut Dice) -> Settings {
+    pub(crate) fn draw(seed: u64) -> Settings {
+        let mut dice = Dice::new(seed, "settings");
+        let resizes = seed.is_multiple_of(3);
         Settings {
-            nodes: dice.one_of(&[1, 3, 3, 3, 3, 3, 5]),
-            shards: dice.within(1..=2) as u32,
+            nodes: if resizes { 5 } else { dice.one_of(&[1, 3, 3, 3, 3, 3, 5]) },
+            resizes,
+            replace_after_seconds: dice.one_of(&[5, 20]),
+            shards: dice.within(1..=2) as u32 + u32::from(resizes),
             session_idle_ms: dice.one_of(&[10_000, 600_000]),
             clients_ahead_ms: dice.one_of(&[0, 0, 0, 3_600_000, -3_600_000]),
             snapshot_log_entries: dice.one_of(&[50, 200, 100_000]),
@@ -126,6 +133,7 @@ pub(crate) struct NodeHost {
     started: Arc<Mutex<Started>>,
     /// For each shard, the term that the node's voter had reported as durable when the node crashed.
     durable_terms: BTreeMap<u32, u64>,
+    was_wiped: bool,
     settings: Settings,
 }
 
@@ -143,6 +151,7 @@ impl NodeHost {
             clock_ahead_ms: Arc::default(),
             started: Arc::default(),
             durable_terms: BTreeMap::new(),
+            was_wiped: false,
             settings,
         }
     }
@@ -218,6 +227,7 @@ impl NodeHost {
     /// Replaces the disk with an empty one.
     pub(crate) fn wipe(&mut self) {
         self.disk.wipe();
+        self.was_wiped = true;
         self.durable_terms.clear();
     }
 
@@ -232,6 +242,12 @@ impl NodeHost {
             shards: self.settings.shards,
             ..ServerConfig::default()
         };
+        if self.settings.resizes {
+            config.expect = 0;
+            if self.id == 1 && !self.was_wiped {
+                (config.expect, config.join) = (1, Vec::new());
+            }
+        }
         config.limits.session_idle_ms = self.settings.session_idle_ms;
         config.storage.disk_reserve_mib = 64;
         config

@@ -20,6 +20,7 @@ mod faults;
 mod host;
 mod network;
 mod observer;
+mod operator;
 mod output;
 mod randomness;
 mod repeats;

@@ -1,5 +1,6 @@
 //! What the clients do during a run, and the promises that they check at its end.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use cirrus_proto::routing::shard_of_key;
 use cirrus_proto::v1::{MissedTicks, ScheduleProcedureRequest, ScheduleProgress, VerifyOutcome};
 use cirrus_tests::checker::{Verdict, check};
 use cirrus_tests::history::{Ending, Operation, Outcome, Recorder};
+use cirrus_tests::placement::{check_even, set};
 use cirrus_tests::replicas::verify;
 use cirrus_tests::wait::within;
 use cirrus_tests::workload::{Access, COUNTER_LIBRARY, Mix, Workload};
@@ -19,7 +21,7 @@ use tokio::time::Instant;
 use crate::expiry::{self, Expiring};
 use crate::host::Settings;
 use crate::repeats::{self, Repeated};
-use crate::time;
+use crate::{operator, time};
 
 /// How long a healthy cluster may take for anything.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -48,6 +50,20 @@ pub(crate) struct Progress {
     pub(crate) operations: AtomicUsize,
     /// The result, once the clients are done: the violated promise, if any.
     pub(crate) ended: Mutex<Option<Result<(), String>>>,
+    /// The nodes whose machines exist. The world starts and destroys them accordingly.
+    pub(crate) in_service: Mutex<BTreeSet<usize>>,
+    /// A node that the world takes out of service, as soon as the cluster promises to survive that.
+    pub(crate) dying: Mutex<Option<usize>>,
+    /// Whether the cluster has grown to three nodes or more.
+    pub(crate) has_three_nodes: AtomicBool,
+    /// `None` if the operator is done.
+    pub(crate) operator_waits_for: Mutex<Option<String>>,
+}
+
+impl Progress {
+    pub(crate) fn node_ids(&self) -> Vec<u64> {
+        self.in_service.lock().iter().map(|id| *id as u64).collect()
+    }
 }
 
 /// Runs the clients until the world has healed, and then checks everything.
@@ -75,6 +91,15 @@ async fn attend(config: ClientConfig, settings: Settings, progress: &Arc<Progres
         ..Default::default()
     };
     within(PATIENCE, "a schedule is created", async || Ok(client.schedule_procedure(schedule.clone()).await?)).await?;
+
+    within(PATIENCE, "a setting is changed", async || {
+        set(&client, "replace_after_seconds", settings.replace_after_seconds).await
+    })
+    .await?;
+    if settings.resizes {
+        *progress.operator_waits_for.lock() = Some("the first step".to_owned());
+        tokio::task::spawn_local(operator::resize(client.clone(), progress.clone()));
+    }
 
     let session_idle_ms = settings.session_idle_ms;
     let expiring: Vec<_> = (0..2).map(|nth| tokio::spawn(expiry::run(client.clone(), nth, progress.clone()))).collect();
@@ -105,7 +130,9 @@ async fn attend(config: ClientConfig, settings: Settings, progress: &Arc<Progres
             Repeated::check(&repeated, &client).await?;
         }
     }
-    check_schedule(&client).await
+    check_schedule(&client).await?;
+    within(PATIENCE, "replicas and leaders are even", async || check_even(&client, &progress.node_ids()).await).await?;
+    Ok(())
 }
 
 /// Checks that all replicas have the same data. Repeats a comparison only if replicas were missing.

@@ -1,6 +1,7 @@
 //! The simulated world: lets the hosts run one after the other, and makes things go wrong as planned.
 
 mod injection;
+mod service;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,6 +34,8 @@ const PATIENCE: Duration = Duration::from_secs(300);
 const OPERATIONS_MIN: usize = 1000;
 const FAULTS_MIN: u64 = 5;
 const LONGEST: u32 = 10;
+/// How much longer the faults go on while the operator is not done.
+const OPERATOR_OVERTIME: Duration = Duration::from_secs(60);
 
 /// The number of the host with all clients.
 const CLIENTS: usize = 0;
@@ -61,6 +64,8 @@ struct World {
     network: Network,
     observer: Observer,
     nodes: Vec<NodeHost>,
+    /// The nodes whose machines exist.
+    in_service: BTreeSet<usize>,
     clients: Process,
     progress: Arc<Progress>,
     /// By the time when they are due, and the order in which they were planned.
@@ -90,7 +95,7 @@ struct World {
 /// Runs a simulation to its end.
 pub(crate) fn run(plan_of_run: &Plan, observer: &Observer) -> Result<Outcome> {
     let seed = plan_of_run.seed;
-    let settings = Settings::draw(&mut Dice::new(seed, "settings"));
+    let settings = Settings::draw(seed);
     observer.line(&format!("seed {seed}: {settings:?}"));
     let network = Network::new(Dice::new(seed, "network"));
     let nodes = (1..=settings.nodes).map(|id| NodeHost::new(id, seed, settings.clone())).collect();
@@ -100,6 +105,7 @@ pub(crate) fn run(plan_of_run: &Plan, observer: &Observer) -> Result<Outcome> {
         network,
         observer: observer.clone(),
         nodes,
+        in_service: BTreeSet::new(),
         progress: Arc::default(),
         later: BTreeMap::new(),
         last_step: 0,
@@ -126,9 +132,10 @@ pub(crate) fn run(plan_of_run: &Plan, observer: &Observer) -> Result<Outcome> {
 
 impl World {
     fn run(&mut self, plan_of_run: &Plan) -> Result<()> {
-        for id in 1..=self.settings.nodes {
-            self.start(id)?;
-        }
+        let founders = if self.settings.resizes { 1 } else { self.settings.nodes };
+        self.progress.in_service.lock().extend(1..=founders);
+        self.progress.has_three_nodes.store(founders >= 3, Ordering::Relaxed);
+        self.follow_operator()?;
         let endpoints = (1..=self.settings.nodes).map(address);
         let config = ClientConfig {
             connector: self.network.connector(CLIENTS),
@@ -157,6 +164,7 @@ impl World {
             }
         }
         self.heal_all()?;
+        self.run_until("the operator is done", PATIENCE, World::is_operator_done)?;
         self.run_until("all nodes are ready", PATIENCE, World::are_all_ready)?;
         self.observer.line("all nodes are ready again");
         self.run_until("the clients have sent enough requests", PATIENCE, |world| {
@@ -173,6 +181,7 @@ impl World {
     /// Whether the run has lasted long enough, and has tested enough.
     fn did_enough(&self, ends: Duration) -> bool {
         time::now() >= ends
+            && (self.is_operator_done() || time::now() >= ends + OPERATOR_OVERTIME)
             && self.progress.operations.load(Ordering::Relaxed) >= OPERATIONS_MIN
             && self.outcome.faults.values().sum::<u64>() >= self.faults_min
     }
@@ -219,6 +228,7 @@ impl World {
         }
         if now.as_millis().is_multiple_of(LOOK_INTERVAL.as_millis()) {
             self.look()?;
+            self.follow_operator()?;
         }
         Ok(())
     }
@@ -271,7 +281,7 @@ impl World {
 
     fn start(&mut self, id: usize) -> Result<()> {
         let host = &mut self.nodes[id - 1];
-        if host.process.is_none() {
+        if host.process.is_none() && self.in_service.contains(&id) {
             host.start(&self.network).context("a runtime")?;
         }
         Ok(())
@@ -292,12 +302,14 @@ impl World {
     }
 
     fn are_all_ready(&self) -> bool {
-        self.nodes.iter().all(|host| host.not_ready().is_none())
+        self.hosts().all(|host| host.not_ready().is_none())
     }
 
     /// Says how each node is, for an error.
     fn describe(&self) -> String {
         let node = |host: &NodeHost| format!("node {}: {}", host.id, host.not_ready().unwrap_or("is ready".to_owned()));
-        self.nodes.iter().map(node).collect::<Vec<_>>().join("; ")
+        let operator =
+            self.progress.operator_waits_for.lock().as_ref().map(|what| format!("the operator waits until {what}"));
+        self.hosts().map(node).chain(operator).collect::<Vec<_>>().join("; ")
     }
 }

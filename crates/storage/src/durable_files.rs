@@ -44,7 +44,10 @@ pub fn create_directory(disk: &dyn Disk, directory: &Path) -> Result<(), Storage
 }
 
 /// Removes a directory with everything in it, if it exists.
-pub(crate) fn remove_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
+///
+/// # Errors
+/// If the disk fails.
+pub fn remove_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
     match disk.remove_directory(directory) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         other => other.map_err(StorageError::file("remove", directory)),

@@ -32,7 +32,7 @@ mod resources;
 mod sealed;
 mod state;
 
-pub use durable_files::{create_directory, replace_file};
+pub use durable_files::{create_directory, remove_directory, replace_file};
 pub use error::StorageError;
 pub use log::{Done, EncodedEntry, LogConfig, LogState, NodeLog, ShardLog};
 pub use resources::{SharedResources, StorageConfig};

@@ -120,7 +120,7 @@ impl Driver for CirrusDriver {
         let mut all = Duration::ZERO;
         for (_, channels) in &self.channels {
             let mut node = ClusterClient::new(channels.first()?.clone());
-            let asked = tokio::time::timeout(Duration::from_secs(1), node.status(StatusRequest {})).await;
+            let asked = tokio::time::timeout(Duration::from_secs(1), node.status(StatusRequest::default())).await;
             all += Duration::from_micros(asked.ok()?.ok()?.into_inner().process_cpu_us);
         }
         let scripts = Duration::from_micros(self.script_us.load(Relaxed));

@@ -1,6 +1,7 @@
 //! One module for each command.
 
 mod call;
+mod cluster;
 mod delete;
 mod deploy;
 mod dev;
@@ -22,6 +23,7 @@ mod signals;
 mod sql;
 mod status;
 mod test;
+mod upgrade;
 mod verify;
 mod versions;
 
@@ -29,7 +31,7 @@ use std::process::ExitCode;
 
 use tokio::runtime::Builder;
 
-use crate::arguments::{Cli, ClusterCommand, Command, Format};
+use crate::arguments::{Cli, Command, Format};
 use crate::failure::CommandError;
 use crate::version;
 
@@ -42,8 +44,9 @@ pub(crate) fn run(cli: Cli) -> Outcome {
     match command {
         Command::Serve(args) => serve::run(&args),
         Command::Dev(args) => on_one_thread(dev::run(args, global.output)),
-        Command::Cluster(ClusterCommand::Verify(args)) => on_one_thread(verify::run(&global, args)),
-        Command::Status => on_one_thread(status::run(&global)),
+        Command::Cluster(command) => on_one_thread(cluster::run(&global, command)),
+        Command::Upgrade(command) => on_one_thread(upgrade::run(&global, command)),
+        Command::Status { watch } => on_one_thread(status::run(&global, watch)),
         Command::Get(args) => on_one_thread(get::run(&global, args)),
         Command::Put(args) => on_one_thread(put::run(&global, args)),
         Command::Delete(args) => on_one_thread(delete::run(&global, args)),

@@ -33,6 +33,8 @@ fn config(args: &ServeArgs) -> Result<ServerConfig, CommandError> {
         join: args.join.clone(),
         expect: args.expect,
         shards: args.shards,
+        zone: args.zone.clone(),
+        preserve_downgrade: args.preserve_downgrade.then_some(true),
         worker_threads: args.worker_threads,
         scheduling: args.scheduling.map(Into::into),
     };

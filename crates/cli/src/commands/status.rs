@@ -1,41 +1,52 @@
 //! `cirrus status`: prints the state of the cluster's nodes and shards.
 
+use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
+use std::time::Duration;
 
-use cirrus_client::v1::{ShardStatus, StatusResponse};
+use cirrus_client::v1::{NodeStatus, ShardStatus, StatusResponse, StatusScope};
 use cirrus_client::{Client, ClientError};
-use serde_json::{Value, json};
+use cirrus_proto::status::to_json;
 
 use super::Outcome;
 use crate::arguments::{Format, Global};
-use crate::output;
+use crate::failure::CommandError;
+use crate::output::{self, size};
 
-/// Larger differences between the nodes' clocks are reported. A node whose system clock differs by more than this from the median of all
-/// nodes' clocks uses a corrected time.
-const CLOCK_SKEW_MAX_MS: u64 = 500;
-/// A disk that has not responded for longer is reported. A healthy disk may take some seconds if it is overloaded.
-const DISK_WAIT_MAX_MS: u64 = 3000;
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[2J";
 
-pub(crate) async fn run(global: &Global) -> Outcome {
-    let status = ask(global, &global.client().await?).await?;
-    match global.output {
-        Format::Json => output::json(&object(&status))?,
-        Format::Table => print(&status)?,
+pub(crate) async fn run(global: &Global, watch: bool) -> Outcome {
+    let client = global.client().await?;
+    loop {
+        let answer = ask(global, &client).await;
+        if watch && global.output == Format::Table {
+            output::bytes(if io::stdout().is_terminal() { CLEAR_SCREEN } else { b"\n" }, false)?;
+        }
+        match (answer, global.output) {
+            (Ok(status), Format::Json) => output::json(&to_json(&status))?,
+            (Ok(status), Format::Table) => print(&status)?,
+            (Err(error), format) if watch => _ = CommandError::from(error).report(format),
+            (Err(error), _) => return Err(error.into()),
+        }
+        if !watch {
+            return Ok(ExitCode::SUCCESS);
+        }
+        tokio::time::sleep(WATCH_INTERVAL).await;
     }
-    Ok(ExitCode::SUCCESS)
 }
 
 /// Asks the given nodes in order, and returns the first answer. People name a node to learn how that node sees the cluster.
 async fn ask(global: &Global, client: &Client) -> Result<StatusResponse, ClientError> {
-    for endpoint in &global.endpoints {
-        if let Ok(status) = client.status_of(endpoint).await {
+    for endpoint in global.endpoints.iter().chain(&client.addresses()) {
+        if let Ok(status) = client.status_in(endpoint, StatusScope::Cluster).await {
             return Ok(status);
         }
     }
     client.status().await
 }
 
-fn print(status: &StatusResponse) -> std::io::Result<()> {
+fn print(status: &StatusResponse) -> io::Result<()> {
     if status.cluster_id.is_empty() {
         output::line(format!("node {} does not belong to a cluster yet", status.answering_node_id))?;
     } else {
@@ -44,11 +55,22 @@ fn print(status: &StatusResponse) -> std::io::Result<()> {
             status.cluster_id, status.feature_level, status.answering_node_id, status.version
         ))?;
     }
-    let mut nodes = output::table(["NODE", "ADDRESS", "HTTP", "REACHABLE"]);
-    for node in &status.nodes {
-        let reachable = if node.reachable { "yes" } else { "no" };
-        nodes.add_row([&node.node_id.to_string(), &node.address, &node.http_address, reachable]);
-    }
+    let mut nodes = output::table([
+        "NODE",
+        "ADDRESS",
+        "HTTP",
+        "REACHABLE",
+        "STATE",
+        "ZONE",
+        "VERSION",
+        "REPLICAS",
+        "LEADS",
+        "LAG",
+        "DATA",
+        "FREE",
+        "CLOCK",
+    ]);
+    nodes.add_rows(status.nodes.iter().map(node_row));
     output::print_table(&nodes)?;
     output::line("")?;
     let mut shards =
@@ -57,37 +79,41 @@ fn print(status: &StatusResponse) -> std::io::Result<()> {
         shards.add_row(shard_row(shard));
     }
     output::print_table(&shards)?;
-    if !status.not_ready.is_empty() {
-        output::line(format!("\nnode {} is not ready: {}", status.answering_node_id, status.not_ready))?;
+    let label = if output::is_coloured(&io::stdout()) { "\x1b[1;33mwarning:\x1b[0m" } else { "warning:" };
+    if !status.warnings.is_empty() {
+        output::line("")?;
+    } else if !status.not_ready.is_empty() {
+        // A node of version 0.1 reports no warnings.
+        output::line(format!("\n{label} node {} is not ready: {}", status.answering_node_id, status.not_ready))?;
     }
-    for node in status.nodes.iter().filter(|node| node.disk_low && node.reachable) {
-        output::line(format!("\nthe disk of node {} is nearly full: it stores no new data", node.node_id))?;
-    }
-    for node in status.nodes.iter().filter(|node| node.disk_wait_ms > DISK_WAIT_MAX_MS) {
-        let seconds = node.disk_wait_ms / 1000;
-        output::line(format!("\nthe disk of node {} has not responded for {seconds} s", node.node_id))?;
-    }
-    for node in status.nodes.iter().filter(|node| node.disk_failed) {
-        output::line(format!("\nnode {} cannot write its log: repair its disk, and restart it", node.node_id))?;
-    }
-    let refusals = status.nodes.iter().filter(|node| !node.refusal.is_empty());
-    for node in refusals {
-        output::line(format!("\nnode {} refuses node {}: {}", node.node_id, status.answering_node_id, node.refusal))?;
-    }
-    for node in status.nodes.iter().filter(|node| node.clock_ahead_ms.unsigned_abs() > CLOCK_SKEW_MAX_MS) {
-        let seconds = node.clock_ahead_ms.unsigned_abs() as f64 / 1000.0;
-        let direction = if node.clock_ahead_ms > 0 { "ahead of" } else { "behind" };
-        let other = status.answering_node_id;
-        output::line(format!(
-            "\nthe clock of node {} is {seconds:.1} s {direction} that of node {other}; set the wrong one right",
-            node.node_id
-        ))?;
-    }
-    for shard in status.shards.iter().filter(|shard| !shard.problem.is_empty()) {
-        let node_id = status.answering_node_id;
-        output::line(format!("\nshard {} lost its data on node {node_id}: {}", shard.shard_id, shard.problem))?;
-    }
-    Ok(())
+    status.warnings.iter().try_for_each(|warning| output::line(format!("{label} {}", output::on_one_line(warning))))
+}
+
+fn node_row(node: &NodeStatus) -> [String; 13] {
+    let details = node.details.clone().unwrap_or_default();
+    let if_known = |text: String| if node.details.is_some() { text } else { String::new() };
+    let count = |count: u32| if count > 0 { count.to_string() } else { if_known("0".to_owned()) };
+    let free = match (details.disk_total_bytes, details.disk_full_in_seconds / 86_400) {
+        (0, _) => String::new(),
+        (_, days @ 1..=365) => format!("{} ({days} d)", size(details.disk_free_bytes)),
+        _ => size(details.disk_free_bytes),
+    };
+    [
+        node.node_id.to_string(),
+        node.address.clone(),
+        node.http_address.clone(),
+        if node.reachable { "yes" } else { "no" }.to_owned(),
+        node.state().name().to_owned(),
+        node.zone.clone(),
+        details.version,
+        count(node.replicas),
+        count(node.leaders),
+        if_known(node.lag_entries.to_string()),
+        if_known(size(node.state_bytes)),
+        free,
+        if_known(format!("{:+} ms", node.clock_ahead_ms)),
+    ]
+    .map(|cell| if cell.is_empty() { "-".to_owned() } else { output::on_one_line(&cell) })
 }
 
 fn shard_row(shard: &ShardStatus) -> [String; 10] {
@@ -102,13 +128,8 @@ fn shard_row(shard: &ShardStatus) -> [String; 10] {
         shard.role.clone(),
         shard.applied_index.to_string(),
         shard.last_log_index.to_string(),
-        megabytes(shard.state_disk_bytes),
+        size(shard.state_disk_bytes),
     ]
-}
-
-/// Formats a size as "1.2 MB".
-fn megabytes(bytes: u64) -> String {
-    format!("{:.1} MB", bytes as f64 / 1e6)
 }
 
 fn node_ids(ids: &[u64]) -> String {
@@ -116,46 +137,4 @@ fn node_ids(ids: &[u64]) -> String {
         return "-".to_owned();
     }
     ids.iter().map(u64::to_string).collect::<Vec<_>>().join(",")
-}
-
-fn object(status: &StatusResponse) -> Value {
-    let nodes = status.nodes.iter().map(|node| {
-        json!({
-            "node_id": node.node_id,
-            "address": node.address,
-            "http_address": node.http_address,
-            "reachable": node.reachable,
-            "refusal": node.refusal,
-            "clock_ahead_ms": node.clock_ahead_ms,
-            "disk_low": node.disk_low,
-            "disk_failed": node.disk_failed,
-            "disk_wait_ms": node.disk_wait_ms,
-        })
-    });
-    let shards = status.shards.iter().map(|shard| {
-        let slots = shard.slots.iter().map(|range| json!({ "first": range.first, "last": range.last }));
-        json!({
-            "shard_id": shard.shard_id,
-            "slots": slots.collect::<Vec<_>>(),
-            "leader_node_id": shard.leader_node_id,
-            "term": shard.term,
-            "voters": shard.voters,
-            "learners": shard.learners,
-            "role": shard.role,
-            "problem": shard.problem,
-            "applied_index": shard.applied_index,
-            "last_log_index": shard.last_log_index,
-            "state_disk_bytes": shard.state_disk_bytes,
-            "state_memory_bytes": shard.state_memory_bytes,
-        })
-    });
-    json!({
-        "cluster_id": status.cluster_id,
-        "version": status.version,
-        "feature_level": status.feature_level,
-        "answering_node_id": status.answering_node_id,
-        "not_ready": status.not_ready,
-        "nodes": nodes.collect::<Vec<_>>(),
-        "shards": shards.collect::<Vec<_>>(),
-    })
 }

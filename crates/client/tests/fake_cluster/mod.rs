@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_proto::v1;
 use cirrus_proto::v1::cluster_server::{Cluster, ClusterServer};
 use cirrus_proto::v1::key_value_server::{KeyValue, KeyValueServer};
 use cirrus_proto::v1::*;
@@ -231,6 +232,8 @@ impl KeyValue for Service {
     }
 }
 
+type Answer<T> = Result<Response<T>, Status>;
+
 #[tonic::async_trait]
 impl Cluster for Service {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
@@ -242,6 +245,42 @@ impl Cluster for Service {
     type VerifyStream = BoxedStream<VerifyResponse>;
 
     async fn verify(&self, _: Request<VerifyRequest>) -> Result<Response<Self::VerifyStream>, Status> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
+    async fn add_node(&self, _: Request<v1::AddNodeRequest>) -> Answer<v1::AddNodeResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
+    async fn drain_node(&self, _: Request<v1::DrainNodeRequest>) -> Answer<v1::DrainNodeResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
+    async fn remove_node(&self, _: Request<v1::RemoveNodeRequest>) -> Answer<v1::RemoveNodeResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
+    async fn get_plan(&self, _: Request<v1::GetPlanRequest>) -> Answer<v1::GetPlanResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
+    async fn pause_moves(&self, _: Request<v1::PauseMovesRequest>) -> Answer<v1::PauseMovesResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
+    async fn list_events(&self, _: Request<v1::ListEventsRequest>) -> Answer<v1::ListEventsResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
+    async fn get_settings(&self, _: Request<v1::GetSettingsRequest>) -> Answer<v1::GetSettingsResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
+    async fn change_settings(&self, _: Request<v1::ChangeSettingsRequest>) -> Answer<v1::ChangeSettingsResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
+    async fn finalize_upgrade(&self, _: Request<v1::FinalizeUpgradeRequest>) -> Answer<v1::FinalizeUpgradeResponse> {
         Err(Status::unimplemented("not part of these tests"))
     }
 }

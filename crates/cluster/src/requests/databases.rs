@@ -16,7 +16,8 @@ use cirrus_sql::{GENERATION, IDLE_MS, Import, ImportPart};
 use prost::Message as _;
 
 use super::unexpected;
-use crate::node::{ClusterNode, Route, Routed, may_read};
+use crate::node::ClusterNode;
+use crate::routing::{Route, Routed, may_read};
 
 /// Maximum number of bytes of an imported file in one command. It is small, so that other requests can be replicated between these
 /// commands.
@@ -96,7 +97,7 @@ impl ClusterNode {
             sequence += 1;
             RequestId { client_id: client_id.clone(), sequence, acknowledged_below: sequence, sent_at_ms }
         };
-        let part_bytes = IMPORT_PART_BYTES.min(self.config.limits.write_set_bytes / 2);
+        let part_bytes = IMPORT_PART_BYTES.min(self.limits().write_set_bytes / 2);
         for part in import.parts(part_bytes) {
             let (generation, is_first) = (part.token, part.first_page == 1);
             let mut request_id = next_id(self.replication.clock().now().now_ms);

@@ -164,7 +164,7 @@ impl ClusterNode {
     /// Commits a change in the catalog, whose leader may be another node.
     pub(crate) async fn change_catalog(&self, kind: Kind, deadline: Instant) -> Result<Executed, Failure> {
         let command = Command { kind: Some(kind) };
-        cirrus_engine::validate(&command, self.limits())?;
+        cirrus_engine::validate(&command, &self.limits())?;
         Ok(self.command_with_index(CATALOG_SHARD, command, deadline, true).await?.value)
     }
 

@@ -1,13 +1,17 @@
 //! Requests that need more than one command or query, because they involve the catalog and all shards, several shards, or all nodes.
 
 mod databases;
+mod layout_changes;
 mod libraries;
 mod logs;
+mod nodes;
 mod running_calls;
 mod schedules;
 mod schemas;
+mod settings;
 mod status;
 mod verify;
+mod warnings;
 
 use cirrus_proto::Failure;
 

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use cirrus_evaluator::catalog::{CATALOG_SHARD, FEATURE_LEVEL};
+use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_proto::routing::slots_of_shard;
-use cirrus_proto::v1::{NodeStatus, ShardStatus, SlotRange, StatusResponse};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::v1::{NodeDetails, NodeStatus, ShardStatus, SlotRange, StatusResponse, StatusScope};
+use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_replication::Shard;
 use nix::time::{ClockId, clock_gettime};
 
+use super::warnings::warnings;
 use crate::node::ClusterNode;
 
 impl ClusterNode {
@@ -29,6 +30,7 @@ impl ClusterNode {
         let low_on_space = self.replication.low_on_space();
         let disks = self.replication.disks();
         let clocks = self.replication.clock().peers_ahead_ms();
+        let layout = self.layout();
         let nodes = self
             .members()
             .into_iter()
@@ -42,25 +44,33 @@ impl ClusterNode {
                 disk_wait_ms: disks.get(&node_id).map_or(0, |disk| disk.wait.as_millis() as u64),
                 disk_failed: disks.get(&node_id).is_some_and(|disk| disk.has_failed),
                 clock_ahead_ms: clocks.get(&node_id).copied().unwrap_or(0),
+                state: layout.nodes.get(&node_id).map_or(0, |node| node.state),
+                zone: layout.nodes.get(&node_id).map(|node| node.zone.clone()).unwrap_or_default(),
+                round_trip_us: self.replication.round_trip(node_id).map_or(0, |took| took.as_micros() as u64),
+                ..NodeStatus::default()
             })
             .collect();
         let shard_count = membership.map_or(0, |membership| membership.shard_count);
         let shard_ids = if membership.is_some() { CATALOG_SHARD..shard_count + 1 } else { 0..0 };
         let shards = shard_ids
             .map(|shard_id| match self.replication.shard(shard_id) {
-                Some(shard) => local_status(&shard, shard_count),
+                Some(shard) => self.replica_status(&shard),
                 None => {
                     let problem = lost.get(&shard_id).cloned().unwrap_or_default();
                     let role = if problem.is_empty() { "none" } else { "lost" }.to_owned();
                     let slots = slots(shard_id, shard_count);
-                    ShardStatus { shard_id, slots, role, problem, ..Default::default() }
+                    let view = self.leader_of(shard_id);
+                    let (term, leader_node_id) = (view.term, view.leader.map_or(0, |node| node.node_id));
+                    let voters = layout.shards.get(&shard_id).map(|shard| shard.voters.clone()).unwrap_or_default();
+                    ShardStatus { shard_id, slots, role, problem, term, leader_node_id, voters, ..Default::default() }
                 }
             })
             .collect();
         StatusResponse {
             cluster_id: membership.map(|membership| membership.cluster_id.clone()).unwrap_or_default(),
             answering_node_id: own_id,
-            feature_level: FEATURE_LEVEL,
+            feature_level: self.replication.feature_level(),
+            warnings: Vec::new(),
             nodes,
             shards,
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -68,32 +78,70 @@ impl ClusterNode {
             not_ready: self.not_ready().unwrap_or_default(),
         }
     }
+
+    /// Returns the status, with as much detail as the scope asks for.
+    pub async fn status_in(&self, scope: StatusScope) -> StatusResponse {
+        match scope {
+            StatusScope::Unspecified => self.status(),
+            StatusScope::Node => self.detailed_status(),
+            StatusScope::Cluster => {
+                let status = self.survey().await.merged();
+                StatusResponse { warnings: warnings(&status, &self.layout()), ..status }
+            }
+        }
+    }
+
+    /// Returns the status with this node's details.
+    pub(crate) fn detailed_status(&self) -> StatusResponse {
+        let (mut status, layout) = (self.status(), self.layout());
+        let in_force = |(name, own): (&String, &u64)| (name.clone(), layout.set_value(name).unwrap_or(*own));
+        if let Some(own) = status.nodes.iter_mut().find(|node| node.node_id == self.config.node_id) {
+            let trends = self.trends.lock();
+            own.zone.clone_from(&self.config.zone);
+            own.details = Some(NodeDetails {
+                version: status.version.clone(),
+                feature_level_max: feature_level::MAX,
+                preserve_downgrade: self.config.preserve_downgrade,
+                disk_total_bytes: trends.disk_total_bytes,
+                disk_free_bytes: trends.disk_free_bytes(),
+                disk_reserve_bytes: self.replication.disk_reserve_bytes(),
+                disk_full_in_seconds: trends.disk_full_in_seconds().unwrap_or(0),
+                shared_settings: self.config.shared_settings.iter().map(in_force).collect(),
+                not_ready: status.not_ready.clone(),
+            });
+        }
+        status
+    }
+
+    pub(super) fn replica_status(&self, shard: &Shard) -> ShardStatus {
+        let shard_count = self.membership.get().map_or(1, |membership| membership.shard_count);
+        let (report, sizes) = (shard.report(), shard.state().statistics());
+        let view = shard.leader().borrow().clone();
+        // A leader that has lost its quorum still considers itself the leader. Report it as a candidate, since it does not work.
+        let role = if view.is_overdue && report.role == "leader" { "candidate" } else { report.role };
+        ShardStatus {
+            shard_id: shard.id(),
+            slots: slots(shard.id(), shard_count),
+            leader_node_id: view.leader.map_or(0, |node| node.node_id),
+            term: report.term,
+            changing: report.is_changing || report.membership_index > report.applied_index,
+            lag_entries: report.matched.keys().map(|node_id| (*node_id, report.lag(*node_id))).collect(),
+            entries_per_second: self.trends.lock().entries_per_second(shard.id()),
+            voters: report.voters.into_iter().collect(),
+            learners: report.learners.into_iter().collect(),
+            lost_voters: report.lost_voters.into_iter().collect(),
+            last_log_index: report.last_log_index,
+            applied_index: report.applied_index,
+            role: role.to_owned(),
+            problem: String::new(),
+            state_disk_bytes: sizes.disk_bytes,
+            state_memory_bytes: sizes.memory_bytes,
+        }
+    }
 }
 
 fn process_cpu() -> Duration {
     clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).expect("every process has a CPU clock").into()
-}
-
-pub(crate) fn local_status(shard: &Shard, shard_count: u32) -> ShardStatus {
-    let (report, sizes) = (shard.report(), shard.state().statistics());
-    let view = shard.leader().borrow().clone();
-    // A leader that has lost its quorum still considers itself the leader. Report it as a candidate, since the shard has no working leader.
-    let role = if view.is_overdue && report.role == "leader" { "candidate" } else { report.role };
-    ShardStatus {
-        shard_id: shard.id(),
-        slots: slots(shard.id(), shard_count),
-        leader_node_id: view.leader.map_or(0, |node| node.node_id),
-        term: report.term,
-        voters: report.voters.into_iter().collect(),
-        learners: report.learners.into_iter().collect(),
-        lost_voters: report.lost_voters.into_iter().collect(),
-        last_log_index: report.last_log_index,
-        applied_index: report.applied_index,
-        role: role.to_owned(),
-        problem: String::new(),
-        state_disk_bytes: sizes.disk_bytes,
-        state_memory_bytes: sizes.memory_bytes,
-    }
 }
 
 fn slots(shard_id: u32, shard_count: u32) -> Vec<SlotRange> {

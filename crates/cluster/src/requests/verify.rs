@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{HashReplicaRequest, HashReplicaResponse};
-use cirrus_proto::v1::{ShardStatus, VerifiedReplica, VerifyOutcome, VerifyResponse};
+use cirrus_evaluator::catalog::CATALOG_SHARD;
+use cirrus_proto::internal::v1::{DescribeReplicaResponse, HashReplicaRequest, HashReplicaResponse};
+use cirrus_proto::v1::{NodeState, ShardStatus, VerifiedReplica, VerifyOutcome, VerifyResponse};
 use cirrus_proto::{Failure, Reason};
 use futures::future::join_all;
 
-use super::status::local_status;
 use crate::node::ClusterNode;
 
 /// How many indexes to try before giving up.
@@ -40,10 +40,15 @@ struct Replicas {
 }
 
 impl ClusterNode {
-    /// Returns the status of this node's replica of a shard, if it has one.
-    pub fn local_replica(&self, shard_id: u32) -> Option<ShardStatus> {
-        let shard = self.replication.shard(shard_id)?;
-        Some(local_status(&shard, self.membership.get()?.shard_count))
+    /// Describes this node's replica of a shard. The answer is empty if there is none.
+    pub fn local_replica(&self, shard_id: u32) -> DescribeReplicaResponse {
+        let Some(shard) = self.replication.shard(shard_id) else { return DescribeReplicaResponse::default() };
+        let applied = shard.state().applied();
+        DescribeReplicaResponse {
+            replica: Some(self.replica_status(&shard)),
+            applied: applied.log_id,
+            membership: Some(applied.membership),
+        }
     }
 
     /// Hashes this node's replica of a shard. A node hashes only one replica at a time. Dropping the future stops the hashing.
@@ -130,7 +135,12 @@ impl ClusterNode {
     }
 
     /// Returns the status of a replica on another node.
-    async fn remote_replica(&self, node_id: u64, address: &str, shard_id: u32) -> Result<Option<ShardStatus>, Failure> {
+    pub(crate) async fn remote_replica(
+        &self,
+        node_id: u64,
+        address: &str,
+        shard_id: u32,
+    ) -> Result<DescribeReplicaResponse, Failure> {
         let unreached = |problem: &str| Failure::new(Reason::NoLeader, format!("node {node_id} {problem}"));
         if !self.replication.is_connected(node_id) {
             return Err(unreached("is not reached"));
@@ -138,7 +148,7 @@ impl ClusterNode {
         let describing = self.forwarder.describe_replica(address, shard_id, DESCRIBE_BOUND);
         // The request's own deadline does not cover the time that it takes to connect.
         match tokio::time::timeout(DESCRIBE_BOUND, describing).await {
-            Ok(described) => Ok(described?.replica),
+            Ok(described) => described,
             Err(_) => Err(unreached("does not answer")),
         }
     }
@@ -152,14 +162,25 @@ impl ClusterNode {
                 None if node_id == self.config.node_id => Ok(self.local_replica(shard_id)),
                 None => self.remote_replica(node_id, &node.address, shard_id).await,
             };
-            (node_id, described)
+            (node_id, described.map(|described| described.replica))
         });
         let answers = join_all(asked).await;
         let failed = answers.iter().filter_map(|(node_id, answer)| Some((*node_id, answer.as_ref().err()?.clone())));
         silent.extend(failed);
         let known = || answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()?.as_ref());
         let members_of = |status: &ShardStatus| [&status.voters[..], &status.learners, &status.lost_voters].concat();
-        let mut members: BTreeSet<u64> = known().flat_map(members_of).collect();
+        // Trust the newest replica. One that has moved away still lists the earlier members.
+        let newest = known().max_by_key(|status| (status.applied_index, status.role == "leader"));
+        let mut members: BTreeSet<u64> = newest.into_iter().flat_map(members_of).collect();
+        if shard_id == CATALOG_SHARD {
+            // No shard depends on a dead or drained node. It remains a learner of the catalog only so that it can return.
+            let layout = self.layout();
+            let is_spare = |id: &u64| {
+                layout.nodes.get(id).is_some_and(|node| node.state() != NodeState::Active)
+                    && newest.is_some_and(|status| status.learners.contains(id))
+            };
+            members.retain(|id| !(is_spare(id) && silent.contains_key(id)));
+        }
         if members.is_empty() {
             members.extend(answers.iter().map(|(node_id, _)| *node_id));
         }

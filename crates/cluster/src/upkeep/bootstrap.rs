@@ -14,12 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
+use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
     Command, GreetRequest, GreetResponse, JoinRequest, JoinResponse, NodeIdentity, RegisterNode,
 };
-use cirrus_proto::{Failure, Reason, counted};
+use cirrus_proto::{Failure, Reason, counted, feature_level};
 use cirrus_replication::{Node, WantedReplica};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::mpsc;
@@ -36,7 +36,7 @@ const REFUSED_MAX: Duration = Duration::from_secs(20);
 const TAKEN_ID: &str = "taken_node_id";
 const COMMAND_BOUND: Duration = Duration::from_secs(5);
 /// Maximum length of an address, in bytes. A host name is at most 253 bytes long.
-const ADDRESS_BYTES_MAX: usize = 300;
+pub(crate) const ADDRESS_BYTES_MAX: usize = 300;
 const GREET_BOUND: Duration = Duration::from_secs(1);
 
 /// Starts the replicas in the data directory. Returns false if the directory belongs to no cluster yet.
@@ -84,7 +84,7 @@ pub(crate) async fn begin(node: Arc<ClusterNode>) {
 async fn attempt(node: &Arc<ClusterNode>) -> Result<(), Failure> {
     let (config, own) = (&node.config, node.replication.node());
     if config.join.is_empty() {
-        return founding::found(node, vec![own.clone()], config.closed).await;
+        return founding::found(node, vec![own.clone()], config.closed, founding_level(node)).await;
     }
     let request =
         GreetRequest { from: Some(node.replication.greeting()), expected_nodes: config.expected_nodes, founding: None };
@@ -104,6 +104,11 @@ async fn attempt(node: &Arc<ClusterNode>) -> Result<(), Failure> {
         }
         _ => Err(Failure::new(Reason::NodeConflict, format!("--join names nodes of several clusters: {clusters:?}"))),
     }
+}
+
+/// Returns the highest feature level at which this node creates a cluster.
+fn founding_level(node: &ClusterNode) -> u32 {
+    feature_level::MAX - u32::from(node.config.preserve_downgrade)
 }
 
 fn cluster_of(answer: &GreetResponse) -> Option<&str> {
@@ -172,8 +177,12 @@ async fn found_with(
             return waits(format!("waits until the node at {address} has found all others"));
         }
     }
+    let greetings = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()?.from.as_ref());
+    let level = greetings.map(|greeting| greeting.feature_level_max).fold(founding_level(node), u32::min);
     match nodes.keys().next() {
-        Some(first) if *first == own.node_id => founding::found(node, nodes.into_values().collect(), false).await,
+        Some(first) if *first == own.node_id => {
+            founding::found(node, nodes.into_values().collect(), false, level).await
+        }
         Some(first) => waits(format!("waits for node {first} to create the cluster")),
         None => Ok(()),
     }
@@ -320,13 +329,8 @@ impl ClusterNode {
             ));
         }
         let joining = greeted(greeting.node.clone())?;
-        if let Some(catalog) = self.replication.shard(CATALOG_SHARD)
-            && catalog::cluster(&catalog.view())?.is_some_and(|cluster| cluster.closed)
-        {
-            return conflict("this cluster was created by `serve` without --node-id, and nobody can join it. One that grows begins with --node-id 1 \
-                 --expect 1"
-                    .to_owned());
-        }
+        self.check_is_open()?;
+        self.replication.check_may_take_part(&joining, &greeting)?;
         self.check_registration(&joining).await?;
         if !greeting.cluster_id.is_empty() && joining.node_id != self.config.node_id {
             self.replication.admit(&greeting)?;
@@ -397,6 +401,7 @@ impl ClusterNode {
             Some(
                 Kind::UploadLibrary(_)
                 | Kind::DeleteLibrary(_)
+                | Kind::ChangeLayout(_)
                 | Kind::ActivateLibrary(_)
                 | Kind::RollbackLibrary(_)
                 | Kind::SetLibraryLimits(_)

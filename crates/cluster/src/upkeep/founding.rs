@@ -17,8 +17,8 @@ use futures::StreamExt as _;
 use tokio::time::Instant;
 
 use super::identity;
-use super::placement::voters_max;
 use crate::node::ClusterNode;
+use crate::planning::first_voters_max;
 
 const GREET_BOUND: Duration = Duration::from_secs(2);
 const COMMAND_BOUND: Duration = Duration::from_secs(5);
@@ -38,16 +38,22 @@ fn founders(founding: &Founding) -> Result<Vec<Node>, Failure> {
 
 /// Returns the founders that hold a shard's first replicas.
 fn holders(founders: &[Node], shard_id: u32) -> &[Node] {
-    &founders[..founders.len().min(voters_max(shard_id))]
+    &founders[..founders.len().min(first_voters_max(shard_id))]
 }
 
 /// Creates a cluster from these nodes, which must include this one and be sorted by id.
-pub(crate) async fn found(node: &Arc<ClusterNode>, nodes: Vec<Node>, closed: bool) -> Result<(), Failure> {
+pub(crate) async fn found(
+    node: &Arc<ClusterNode>,
+    nodes: Vec<Node>,
+    closed: bool,
+    feature_level: u32,
+) -> Result<(), Failure> {
     let founding = Founding {
         cluster_id: format!("{:032x}", rand::random::<u128>()),
         shard_count: node.config.shard_count,
         nodes: nodes.into_iter().map(Into::into).collect(),
         closed,
+        feature_level,
     };
     adopt(node, founding).await
 }

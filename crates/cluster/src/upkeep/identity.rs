@@ -4,11 +4,13 @@ use std::path::Path;
 
 use cirrus_machine::Disk;
 use cirrus_proto::internal::v1::NodeIdentity;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_storage::{replace_file, seal, unseal};
 
-/// The version of the data directory's format. A node refuses directories of other versions.
-pub const FORMAT_VERSION: u32 = 2;
+/// The newest version of the data directory's format.
+pub const FORMAT_VERSION: u32 = 3;
+/// The version of a directory whose cluster is at the first feature level. Cirrus 0.1 refuses all others.
+const FIRST_FORMAT_VERSION: u32 = 2;
 const FILE_NAME: &str = "IDENTITY";
 
 /// Reads the identity. Returns `None` for an unused directory.
@@ -33,13 +35,20 @@ pub(crate) fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<NodeIdenti
     };
     let identity: NodeIdentity =
         unseal(&bytes).map_err(|error| Failure::internal(format!("{}: {error}", path.display())))?;
-    if identity.format_version != FORMAT_VERSION {
+    if !(FIRST_FORMAT_VERSION..=FORMAT_VERSION).contains(&identity.format_version) {
         let age = if identity.format_version > FORMAT_VERSION { "a newer" } else { "an earlier, unreleased" };
         return Err(Failure::internal(format!(
             "{} has format version {}, this program knows {FORMAT_VERSION}: it was written by {age} version",
             path.display(),
             identity.format_version
         )));
+    }
+    if identity.feature_level > feature_level::MAX {
+        let (level, supported) = (identity.feature_level, feature_level::MAX);
+        let text = format!(
+            "the cluster is at feature level {level}, this program supports {supported}: install a newer version"
+        );
+        return Err(Failure::new(Reason::NodeConflict, text));
     }
     Ok(Some(identity))
 }
@@ -51,7 +60,9 @@ pub(crate) fn is_unused(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentit
 
 /// Writes the identity atomically and durably.
 pub(crate) fn store(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentity) -> Result<(), Failure> {
-    let identity = NodeIdentity { format_version: FORMAT_VERSION, ..identity.clone() };
+    let format_version =
+        if identity.feature_level > feature_level::FIRST { FORMAT_VERSION } else { FIRST_FORMAT_VERSION };
+    let identity = NodeIdentity { format_version, ..identity.clone() };
     let written = replace_file(disk, &data_dir.join(FILE_NAME), &seal(&identity));
     written.map_err(|error| Failure::internal(error.to_string()))
 }

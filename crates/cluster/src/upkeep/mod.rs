@@ -3,8 +3,12 @@
 pub(crate) mod bootstrap;
 mod founding;
 pub(crate) mod identity;
+pub(crate) mod layout;
 pub(crate) mod placement;
+pub(crate) mod planner;
+pub(crate) mod removal;
 pub(crate) mod schedule_metrics;
 pub(crate) mod schedule_runner;
 pub(crate) mod state_metrics;
 pub(crate) mod sweep;
+pub(crate) mod trends;

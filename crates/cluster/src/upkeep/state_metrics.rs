@@ -1,4 +1,4 @@
-//! Metrics for the size of this node's replicas, and for their disk.
+//! Metrics for the size and the health of this node's replicas, and for their disk.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -12,6 +12,11 @@ const TICK: Duration = Duration::from_secs(5);
 
 /// Describes the metrics of this module.
 pub(crate) fn describe() {
+    metrics::describe_gauge!("cirrus_disk_size_bytes", Unit::Bytes, "Size of the disk with the node's data");
+    metrics::describe_gauge!("cirrus_shard_has_leader", "Whether this node knows a leader of the shard");
+    metrics::describe_gauge!("cirrus_replica_lag_entries", "On the leader: entries that the slowest voter lacks");
+    metrics::describe_gauge!("cirrus_shard_missing_replicas", "On the leader: voters that are down or lost their data");
+    metrics::describe_counter!("cirrus_expired_total", "Values and sessions that were removed after they had expired");
     metrics::describe_gauge!(
         "cirrus_disk_wait_seconds",
         Unit::Seconds,
@@ -36,6 +41,9 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
         for gone in recorded.difference(&here) {
             record(*gone, 0, 0);
         }
+        for shard_id in node.membership.get().into_iter().flat_map(|cluster| 0..=cluster.shard_count) {
+            record_health(&node, shard_id);
+        }
         recorded = here;
         tokio::time::sleep(TICK).await;
     }
@@ -44,4 +52,15 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
 fn record(shard_id: u32, disk_bytes: u64, memory_bytes: u64) {
     metrics::gauge!("cirrus_state_disk_bytes", "shard" => shard_id.to_string()).set(disk_bytes as f64);
     metrics::gauge!("cirrus_state_memory_bytes", "shard" => shard_id.to_string()).set(memory_bytes as f64);
+}
+
+fn record_health(node: &ClusterNode, shard_id: u32) {
+    let set = |name: &'static str, value: u64| metrics::gauge!(name, "shard" => shard_id.to_string()).set(value as f64);
+    let led =
+        node.replication.shard(shard_id).filter(|shard| shard.leads()).map(|shard| shard.report()).unwrap_or_default();
+    let (reached, down): (Vec<u64>, Vec<u64>) =
+        led.voters.iter().partition(|id| **id == node.config.node_id || node.replication.is_connected(**id));
+    set("cirrus_shard_has_leader", node.leader_of(shard_id).leader.is_some().into());
+    set("cirrus_replica_lag_entries", reached.into_iter().map(|id| led.lag(id)).max().unwrap_or(0));
+    set("cirrus_shard_missing_replicas", (down.len() + led.lost_voters.len()) as u64);
 }

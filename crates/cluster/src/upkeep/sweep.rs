@@ -59,7 +59,7 @@ fn sweep_command(limit: u32) -> Command {
 
 /// Whether a sweep would remove anything. Evaluates a sweep of one item on the applied state, and discards its effects.
 async fn is_due(node: &ClusterNode, shard: &Shard) -> Result<bool, Failure> {
-    let (state, clock, limits) = (shard.state().clone(), shard.clock().clone(), *node.limits());
+    let (state, clock, limits) = (shard.state().clone(), shard.clock().clone(), node.limits());
     let evaluate = move || {
         let view = StateView(&state);
         let mut transaction = Transaction::new(&view, clock.head_now(&view)?, &limits);

@@ -11,21 +11,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_engine::{Transaction, View};
 use cirrus_proto::internal::v1::{self as pb, Table, reply};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_replication::{Incarnation, Malformed, Node};
 use prost::Message as _;
 
 use super::reads::{Committed, Reads, decode};
 
-/// The feature level of clusters that this version of Cirrus creates.
-pub const FEATURE_LEVEL: u32 = 1;
-
 /// Retry delay for a node that wants to register before the cluster is created.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(200);
-const CLUSTER_KEY: &[u8] = b"cluster";
+pub(super) const CLUSTER_KEY: &[u8] = b"cluster";
 const NODE_PREFIX: &[u8] = b"node/";
 
-fn node_key(node_id: u64) -> Bytes {
+pub(super) fn node_key(node_id: u64) -> Bytes {
     [NODE_PREFIX, &node_id.to_be_bytes()].concat().into()
 }
 
@@ -78,7 +75,7 @@ pub(crate) fn create_cluster(
         let stored = pb::StoredCluster {
             cluster_id: founding.cluster_id.clone(),
             shard_count: founding.shard_count,
-            feature_level: FEATURE_LEVEL,
+            feature_level: founding.feature_level.clamp(feature_level::FIRST, feature_level::MAX),
             closed: founding.closed,
         };
         transaction.write(Table::Catalog, Bytes::from_static(CLUSTER_KEY), stored.encode_to_vec().into())?;
@@ -100,6 +97,13 @@ pub(crate) fn register_node(
     let node: Node = command.node.clone().unwrap_or_default().try_into().map_err(malformed)?;
     if Reads::get(transaction, CLUSTER_KEY)?.is_none() {
         return Err(Failure::new(Reason::NotReady, "the cluster is being created").retry_after(FOUNDING_PAUSE));
+    }
+    if super::layout::read(transaction)?.removed_node_ids.contains(&node.node_id) {
+        let text = format!(
+            "node {} was removed, and ids are never reused: `cirrus cluster add` prints a new one",
+            node.node_id
+        );
+        return Err(Failure::new(Reason::NodeConflict, text));
     }
     let key = node_key(node.node_id);
     let mut stored = pb::StoredNode { node: command.node.clone(), replaced_incarnations: Vec::new() };

@@ -3,6 +3,7 @@
 //! | entries | file |
 //! | --- | --- |
 //! | the cluster, its nodes | `cluster` |
+//! | where the replicas should be, the settings, past events | `layout` |
 //! | libraries and their versions | `libraries`, `library_changes` |
 //! | schedules | `schedules` |
 //! | schemas of databases, SPHiveDB's settings | `schemas` |
@@ -10,6 +11,7 @@
 //! `view` waits until this node's replica is new enough; `library_cache` and `schema_cache` keep recently read entries.
 
 mod cluster;
+mod layout;
 pub(crate) mod libraries;
 mod library_cache;
 pub(crate) mod library_changes;
@@ -20,8 +22,10 @@ pub(crate) mod schemas;
 mod terms;
 mod view;
 
-pub use self::cluster::{FEATURE_LEVEL, KnownNode, cluster, nodes};
+pub use self::cluster::{KnownNode, cluster, nodes};
 pub(crate) use self::cluster::{create_cluster, register_node};
+pub(crate) use self::layout::change_layout;
+pub use self::layout::{events, layout};
 pub(crate) use self::reads::Committed;
 pub use self::schedules::schedules;
 pub use self::schemas::offers_dbfile;

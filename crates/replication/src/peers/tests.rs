@@ -11,7 +11,13 @@ fn node(node_id: u64, incarnation: u8, starts: u64) -> Node {
 fn greeting(cluster_id: &str, node: Node, start_record: u64) -> pb::Greeting {
     // Give each start record a different start id.
     let start_id = 1000 + start_record;
-    pb::Greeting { cluster_id: cluster_id.to_owned(), node: Some(node.into()), start_record, start_id, clock_ms: 0 }
+    pb::Greeting {
+        cluster_id: cluster_id.to_owned(),
+        node: Some(node.into()),
+        start_record,
+        start_id,
+        ..Default::default()
+    }
 }
 
 #[test]

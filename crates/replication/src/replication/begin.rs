@@ -26,7 +26,7 @@ impl Replication {
     /// # Errors
     /// INTERNAL if the group cannot be started.
     pub async fn start_shard(self: &Arc<Self>, shard_id: u32) -> Result<Option<Arc<Shard>>, Failure> {
-        let _one_at_a_time = self.beginning[shard_id as usize % self.beginning.len()].lock().await;
+        let _one_at_a_time = self.lock_replica(shard_id).await;
         if let Some(shard) = self.shard(shard_id) {
             return Ok(Some(shard));
         }
@@ -36,6 +36,10 @@ impl Replication {
         let replica_id = self.context.log.replica_id(shard_id);
         if replica_id == 0 {
             return Ok(None);
+        }
+        if self.context.log.is_removed(shard_id) {
+            // A crash may have interrupted the removal.
+            return self.remove_state(shard_id).await.map(|()| None);
         }
         match self.open_state(Target { shard_id, replica_id }).await? {
             Some(state) => self.run_shard(shard_id, state).await.map(Some),
@@ -51,7 +55,7 @@ impl Replication {
     /// that of the shard's last replica on this node.
     pub async fn begin_replica(self: &Arc<Self>, wanted: WantedReplica) -> Result<Arc<Shard>, Failure> {
         let WantedReplica(target @ Target { shard_id, replica_id }) = wanted;
-        let _one_at_a_time = self.beginning[shard_id as usize % self.beginning.len()].lock().await;
+        let _one_at_a_time = self.lock_replica(shard_id).await;
         if let Some(why) = self.outdated() {
             return Err(Failure::new(Reason::NodeConflict, why));
         }
@@ -62,7 +66,8 @@ impl Replication {
             self.retire(shard).await?;
         }
         let log = self.context.log.shard(shard_id);
-        if log.replica_id() != replica_id {
+        // The log refuses to begin a removed replica again.
+        if log.replica_id() != replica_id || self.context.log.is_removed(shard_id) {
             let begun = until_durable(|done| log.begin_replica(replica_id, done)).await;
             begun.map_err(|error| Failure::internal(format!("shard {shard_id}: {error}")))?;
             tracing::info!(shard = shard_id, replica = replica_id, "a new replica begins");
@@ -74,10 +79,10 @@ impl Replication {
     }
 
     /// Stops a replica permanently, and waits until its files are closed, since the next one uses the same directory.
-    async fn retire(&self, shard: Arc<Shard>) -> Result<(), Failure> {
+    pub(super) async fn retire(&self, shard: Arc<Shard>) -> Result<(), Failure> {
         let (shard_id, replica_id) = (shard.id(), shard.replica_id());
-        tracing::warn!(shard = shard_id, replica = replica_id, "the shard's leader begins another replica here");
-        self.groups.set_lost(Target { shard_id, replica_id }, "its leader begins another one here".to_owned());
+        tracing::info!(shard = shard_id, replica = replica_id, "stops a replica that the shard no longer uses");
+        self.groups.set_lost(Target { shard_id, replica_id }, "the shard no longer uses this replica".to_owned());
         shard.stop().await;
         let state = Arc::downgrade(shard.state());
         drop(shard);
@@ -100,7 +105,7 @@ impl Replication {
         let Target { shard_id, replica_id } = target;
         let bounds = self.context.log.shard(shard_id).state();
         let begins = bounds.last.is_none();
-        let directory = self.config.data_dir.join("shards").join(shard_id.to_string());
+        let directory = self.state_of(shard_id);
         let resources = self.resources.clone();
         let opening = threads::spawn_blocking(move || {
             let opened = ShardState::open_replica(&directory, replica_id, begins, &resources);
@@ -127,18 +132,20 @@ impl Replication {
     }
 
     /// Starts a failed group again. openraft treats everything that it finds in the log as durable, so this first waits until the disk has
-    /// what the failed group queued.
-    pub(super) async fn restart_shard(
-        self: &Arc<Self>,
-        shard_id: u32,
-        state: Arc<ShardState>,
-    ) -> Result<Arc<Shard>, Failure> {
+    /// what the failed group queued. Does nothing if the replica was removed or replaced in the meantime.
+    pub(super) async fn restart_shard(self: &Arc<Self>, shard_id: u32, state: Arc<ShardState>) -> Result<(), Failure> {
+        let _one_at_a_time = self.lock_replica(shard_id).await;
+        if !self.shard(shard_id).is_some_and(|failed| Arc::ptr_eq(failed.state(), &state)) {
+            return Ok(());
+        }
         let log = self.context.log.shard(shard_id);
         // Saving a vote waits for all earlier operations. A replica without a vote has received nothing from a leader.
         if let Some(vote) = log.vote() {
             until_durable(|done| log.save_vote(vote, done)).await.map_err(Failure::internal)?;
         }
-        self.run_shard(shard_id, state).await
+        self.run_shard(shard_id, state).await?;
+        tracing::warn!(shard = shard_id, "the group runs again");
+        Ok(())
     }
 
     /// Starts a shard's group with its opened state. The future is boxed, since the supervisor that is started here calls this function

@@ -23,7 +23,7 @@ impl Replication {
         let shards = self.shards();
         let deadline = Instant::now() + bound;
         let handed_over = shards.values().map(|shard| {
-            shard.group().runtime_config().elect(false);
+            shard.resign();
             let preferred = preferred(shard.id(), &shard.report().voters);
             async move {
                 if timeout_at(deadline, self.hand_over_shard(shard, preferred)).await.is_err() {

@@ -57,6 +57,7 @@ impl Replication {
 /// Brings a replica up to the snapshot's last entry. Returns the replica's vote.
 async fn install(shard: &Shard, Received { vote, meta, directory, .. }: Received) -> Result<Vote, Status> {
     let (group, last) = (shard.group(), meta.last_log_id);
+    shard.lease().renew();
     let last_index = last.map_or(0, |last| last.index);
     let in_log = group.with_raft_state(move |state| state.log_ids.get(last_index)).await.map_err(stopped)?;
     let applied_next = shard.applied_next();

@@ -29,6 +29,8 @@ pub struct ShardReport {
     pub has_idle_learners: bool,
     /// Whether a change of voters is running, or was interrupted.
     pub is_changing: bool,
+    /// The index of the entry that last changed the members. The change is only certain once this entry is applied.
+    pub membership_index: u64,
     /// The nodes of voters and learners.
     pub nodes: BTreeMap<u64, Node>,
     /// Index of the last entry in the log.
@@ -37,6 +39,13 @@ pub struct ShardReport {
     pub applied_index: u64,
     /// On the leader: the index of the last entry that each node is known to have.
     pub matched: BTreeMap<u64, u64>,
+}
+
+impl ShardReport {
+    /// On the leader: returns the number of entries that a node's replica lacks.
+    pub fn lag(&self, node_id: u64) -> u64 {
+        self.last_log_index.saturating_sub(self.matched.get(&node_id).copied().unwrap_or(0))
+    }
 }
 
 impl Shard {
@@ -54,6 +63,7 @@ impl Shard {
                 _ => "candidate",
             },
             term: metrics.current_term,
+            membership_index: metrics.membership_config.log_id().map_or(0, |changed| changed.index),
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied_index: metrics.last_applied.map_or(0, |applied| applied.index),
             ..ShardReport::default()

@@ -36,7 +36,7 @@ impl Shard {
     fn has_reply(&self, command: &Command) -> bool {
         let view = self.view();
         let Ok(head) = ShardHead::load(&view) else { return false };
-        let admitted = sessions::admit(&mut Transaction::new(&view, head, &self.limits), command);
+        let admitted = sessions::admit(&mut Transaction::new(&view, head, &self.limits.get()), command);
         matches!(admitted, Ok(Admission::Repeat(_)))
     }
 }
@@ -51,6 +51,7 @@ fn stores_data(command: &Command) -> bool {
             | Kind::SqlRemove(_)
             | Kind::SweepExpired(_)
             | Kind::RequireCatalog(_)
+            | Kind::ChangeLayout(_)
             | Kind::RegisterNode(_),
         ) => false,
         Some(Kind::Batch(batch)) => {

@@ -74,10 +74,10 @@ fn insert(dict: &mut Dict, key: &str, value: Value) {
     }
 }
 
-/// Converts a variable's value to a number if possible, and otherwise to a string. No key needs another type.
+/// Converts a variable's value to a number or a Boolean if possible, and otherwise to a string. No key needs another type.
 fn parse(text: &str) -> Value {
     match text.trim().parse::<u64>() {
         Ok(number) => Value::from(number),
-        Err(_) => Value::from(text.trim()),
+        Err(_) => text.trim().parse::<bool>().map_or_else(|_| Value::from(text.trim()), Value::from),
     }
 }

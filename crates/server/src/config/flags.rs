@@ -33,6 +33,12 @@ pub struct Flags {
     /// `--shards`
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shards: Option<u32>,
+    /// `--zone`
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
+    /// `--preserve-downgrade`
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preserve_downgrade: Option<bool>,
     /// `--worker-threads`
     #[serde(skip_serializing_if = "Option::is_none")]
     pub worker_threads: Option<usize>,

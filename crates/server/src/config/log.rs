@@ -11,6 +11,8 @@ pub struct LogSection {
     pub filter: String,
     /// The format of the log: text or JSON.
     pub format: LogFormat,
+    /// The file to which the log is appended. SIGHUP reopens it, for example after logrotate has renamed it. Empty: standard error.
+    pub file: String,
 }
 
 /// The format of a log line.
@@ -25,6 +27,6 @@ pub enum LogFormat {
 
 impl Default for LogSection {
     fn default() -> Self {
-        LogSection { filter: "info,openraft=error".to_owned(), format: LogFormat::Text }
+        LogSection { filter: "info,openraft=error".to_owned(), format: LogFormat::Text, file: String::new() }
     }
 }

@@ -6,6 +6,7 @@ use axum::body::Bytes;
 use axum::extract::connect_info::ConnectInfo;
 use axum::extract::{FromRequest, FromRequestParts as _, Request};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use cirrus_cluster::ClusterNode;
 use cirrus_proto::v1::RequestId;
 use cirrus_proto::{Failure, Reason};
 
@@ -23,6 +24,7 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// The services that answer requests. They exist once the node has started.
 pub(crate) struct Services {
+    pub(crate) node: Arc<ClusterNode>,
     pub(crate) key_value: Arc<KeyValueService>,
     pub(crate) procedures: Arc<ProceduresService>,
 }
@@ -30,7 +32,17 @@ pub(crate) struct Services {
 pub(crate) struct Gateway {
     pub(crate) services: Arc<OnceLock<Services>>,
     pub(crate) hosts: HttpHosts,
+    /// The limits on bodies until the node has started.
     pub(crate) bodies: WholeBodies,
+}
+
+impl Gateway {
+    /// Returns the current limits on bodies, which follow the cluster's settings.
+    fn bodies(&self) -> WholeBodies {
+        let limits = self.services.get().map(|services| services.node.limits());
+        let bytes_max = limits.map_or(self.bodies.bytes_max, |limits| limits.value_bytes.max(limits.write_set_bytes));
+        WholeBodies { bytes_max, incoming: Arc::clone(&self.bodies.incoming) }
+    }
 }
 
 /// A complete request that was not sent by a web page from another site (see [`HttpHosts`]).
@@ -51,7 +63,7 @@ impl FromRequest<Arc<Gateway>> for Asked {
         gateway.hosts.check(&parts.headers).map_err(|problem| Failure::new(Reason::OriginNotAllowed, problem))?;
         let asking = ConnectInfo::<Asking>::from_request_parts(&mut parts, gateway).await;
         let ConnectInfo(Asking(place)) = asking.map_err(|error| Failure::internal(error.body_text()))?;
-        let body = gateway.bodies.read(body).await?;
+        let body = gateway.bodies().read(body).await?;
         place.asked();
         let parameters = Parameters::of(parts.uri.query())?;
         Ok(Asked { gateway: Arc::clone(gateway), headers: parts.headers, parameters, body, uri: parts.uri, place })

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `/v1/keys`, `/v1/keys/{key}` | `keys` |
 //! | `/v1/call/{procedure}` | `calls` |
+//! | `/v1/status` | the status of the whole cluster |
 //! | `/v1/openapi.json` | the description of all these paths |
 //!
 //! Web pages from other sites cannot use this API: see `hosts`.
@@ -18,9 +19,10 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{Method, Uri};
 use axum::response::IntoResponse;
 use axum::routing::{any, get};
+use cirrus_proto::v1::StatusScope;
 use cirrus_proto::{Failure, Reason};
 
-use super::asked::Gateway;
+use super::asked::{Asked, Gateway};
 use super::problem::Problem;
 use super::{calls, keys};
 
@@ -29,10 +31,18 @@ pub(crate) fn router(gateway: Gateway) -> Router {
     Router::new()
         .merge(keys::routes())
         .merge(calls::routes())
+        .route("/v1/status", get(status))
         .route("/v1/openapi.json", get(describe))
         .route("/v1/{*path}", any(nothing))
         .method_not_allowed_fallback(wrong_method)
         .with_state(Arc::new(gateway))
+}
+
+async fn status(asked: Asked) -> Result<impl IntoResponse, Problem> {
+    asked.parameters.end()?;
+    let node = &asked.services()?.node;
+    node.check_speaks_for_cluster()?;
+    Ok(keys::json_line(&cirrus_proto::status::to_json(&node.status_in(StatusScope::Cluster).await)))
 }
 
 async fn describe() -> impl IntoResponse {

@@ -119,7 +119,7 @@ impl Shards for Routes {
         match operation {
             Operation::Command(command) => edge.route(command),
             Operation::Get(get) => {
-                check_key(&get.key, &edge.limits)?;
+                check_key(&get.key, &edge.node.limits())?;
                 check_consistency(get.consistency)?;
                 edge.node.shard_of(&get.key)
             }

@@ -93,7 +93,7 @@ impl Scans {
         let outlet = origin.map(|origin| Outlet { origin, deadline_stated: deadline.is_some(), admitted: false });
         let request = request.into_inner();
         check_consistency(request.consistency)?;
-        let limits = &self.edge.limits;
+        let limits = &self.edge.node.limits();
         let range = KeyRange::of(&request, limits)?;
         let shard_ids = if range.is_empty() { Vec::new() } else { self.edge.node.shard_ids()? };
         let page = PageSize { pairs: limits.scan_page_pairs, bytes: limits.scan_page_bytes };

@@ -143,7 +143,7 @@ impl SqlService {
     }
 
     async fn read(&self, arrival: Arrival, request: SqlQueryRequest) -> Result<Routed<SqlQueryResponse>, Failure> {
-        cirrus_engine::statements(&request.statements, &self.edge.limits)?;
+        cirrus_engine::statements(&request.statements, &self.edge.node.limits())?;
         let (kind, consistency) = (query::Kind::SqlQuery(request.clone()), request.consistency);
         let routed = self.ask(&self.rpcs.query, request.database.as_ref(), kind, consistency, arrival).await?;
         fitting(routed, |answer| if let query_result::Kind::SqlQuery(value) = answer { Some(value) } else { None })

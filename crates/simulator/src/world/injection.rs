@@ -94,11 +94,11 @@ impl World {
 
     /// Whether the cluster promises to survive the fault now.
     fn is_possible(&self, kind: &FaultKind) -> bool {
-        let has_others = self.settings.nodes >= 3;
+        let has_others = self.progress.has_three_nodes.load(Ordering::Relaxed);
         match kind {
             // Data survives as long as most nodes keep it.
-            FaultKind::LostDisk { .. } | FaultKind::FlippedBit { .. } => {
-                has_others && self.damaged.is_empty() && self.are_all_ready()
+            FaultKind::LostDisk { node } | FaultKind::FlippedBit { node } => {
+                self.in_service.contains(node) && self.survives_lost_disk()
             }
             // The median of the clocks is right as long as most of them are. A node that was just restarted may know only one other
             // clock, so there must not be two wrong ones.

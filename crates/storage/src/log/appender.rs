@@ -57,7 +57,7 @@ impl Appender {
         batch_bytes_max: usize,
         segment_bytes: u64,
     ) -> Self {
-        Self {
+        let appender = Self {
             directory,
             end,
             space,
@@ -66,7 +66,9 @@ impl Appender {
             batch_bytes_max,
             segment_bytes,
             committed: Vec::new(),
-        }
+        };
+        appender.report();
+        appender
     }
 
     /// Writes the operations as one record, and fsyncs it. After an error, the caller must not write anything more.

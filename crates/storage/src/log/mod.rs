@@ -223,7 +223,12 @@ impl NodeLog {
 
     /// Returns the id of the replica to which a shard's log belongs; 0 if this node has not had a replica of the shard yet.
     pub fn replica_id(&self, shard_id: u32) -> u64 {
-        self.core.shards.read().get(&shard_id).map_or(0, |shard| shard.tail.lock().replica_id)
+        self.core.shards.read().get(&shard_id).map_or(0, |shard| shard.tail.lock().replica_id & !shard::REMOVED)
+    }
+
+    /// Whether this node's last replica of the shard was removed.
+    pub fn is_removed(&self, shard_id: u32) -> bool {
+        self.core.shards.read().get(&shard_id).is_some_and(|shard| shard.tail.lock().replica_id & shard::REMOVED != 0)
     }
 
     /// Returns the ids of all shards that the log knows, in ascending order. Some of them may have no data yet.
@@ -294,6 +299,7 @@ fn describe_metrics() {
     metrics::describe_gauge!("cirrus_log_segment_bytes", Unit::Bytes, "Size of the log's segment files");
     metrics::describe_gauge!("cirrus_log_live_bytes", Unit::Bytes, "What of the log's segments is still needed");
     metrics::describe_counter!("cirrus_log_failures_total", "I/O errors that failed the node's log");
+    metrics::counter!("cirrus_log_failures_total").increment(0);
 }
 
 impl Core {

@@ -14,6 +14,9 @@ use super::tail::{LogState, Tail};
 use super::{NodeLog, reader};
 use crate::StorageError;
 
+/// The bit in a stored replica id that marks the replica as removed.
+pub(super) const REMOVED: u64 = 1 << 63;
+
 /// A handle to one shard's log.
 ///
 /// Several threads may call methods that change the log, but the callers must ensure the right order. Any number of threads may read at any
@@ -61,7 +64,7 @@ impl ShardLog {
 
     /// Returns the id of the replica to which the log belongs; 0 if this node has not had a replica of the shard yet.
     pub fn replica_id(&self) -> u64 {
-        self.shard.tail.lock().replica_id
+        self.shard.tail.lock().replica_id & !REMOVED
     }
 
     /// Begins the log of a new replica, without entries or a vote. Drops the log of the previous replica. `done` is called once the change
@@ -72,12 +75,25 @@ impl ShardLog {
     /// `Closed`.
     pub fn begin_replica(&self, replica_id: u64, done: Done) -> Result<(), StorageError> {
         self.remove(|tail| {
-            if replica_id <= tail.replica_id {
+            let previous = tail.replica_id & !REMOVED;
+            if replica_id <= previous || replica_id >= REMOVED {
                 return Err(StorageError::Refused(format!(
-                    "replica {replica_id} cannot begin after replica {}",
-                    tail.replica_id
+                    "replica {replica_id} cannot begin after replica {previous}"
                 )));
             }
+            tail.begin_replica(replica_id);
+            Ok(Some(Change::Replica { replica_id, done }))
+        })
+    }
+
+    /// Drops the replica's entries and vote. Keeps its id, so that the replica never begins again. `done` is called once the change is
+    /// durable.
+    ///
+    /// # Errors
+    /// The error that stopped the log, or `Closed`.
+    pub fn remove_replica(&self, done: Done) -> Result<(), StorageError> {
+        self.remove(|tail| {
+            let replica_id = tail.replica_id | REMOVED;
             tail.begin_replica(replica_id);
             Ok(Some(Change::Replica { replica_id, done }))
         })

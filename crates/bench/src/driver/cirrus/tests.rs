@@ -231,6 +231,33 @@ impl Procedures for FakeNode {
 
 #[tonic::async_trait]
 impl Cluster for FakeNode {
+    async fn add_node(&self, _: Request<v1::AddNodeRequest>) -> Answer<v1::AddNodeResponse> {
+        unused()
+    }
+    async fn drain_node(&self, _: Request<v1::DrainNodeRequest>) -> Answer<v1::DrainNodeResponse> {
+        unused()
+    }
+    async fn remove_node(&self, _: Request<v1::RemoveNodeRequest>) -> Answer<v1::RemoveNodeResponse> {
+        unused()
+    }
+    async fn get_plan(&self, _: Request<v1::GetPlanRequest>) -> Answer<v1::GetPlanResponse> {
+        unused()
+    }
+    async fn pause_moves(&self, _: Request<v1::PauseMovesRequest>) -> Answer<v1::PauseMovesResponse> {
+        unused()
+    }
+    async fn list_events(&self, _: Request<v1::ListEventsRequest>) -> Answer<v1::ListEventsResponse> {
+        unused()
+    }
+    async fn get_settings(&self, _: Request<v1::GetSettingsRequest>) -> Answer<v1::GetSettingsResponse> {
+        unused()
+    }
+    async fn change_settings(&self, _: Request<v1::ChangeSettingsRequest>) -> Answer<v1::ChangeSettingsResponse> {
+        unused()
+    }
+    async fn finalize_upgrade(&self, _: Request<v1::FinalizeUpgradeRequest>) -> Answer<v1::FinalizeUpgradeResponse> {
+        unused()
+    }
     type VerifyStream = Answers<v1::VerifyResponse>;
     async fn verify(&self, _: Request<v1::VerifyRequest>) -> Answer<Self::VerifyStream> {
         unused()

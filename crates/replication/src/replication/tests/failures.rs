@@ -251,7 +251,9 @@ async fn a_leader_rarely_reads_its_log_for_a_follower_that_is_down() {
     follower.gateway.close();
     let links = node.replication.context.links.clone();
     let followers = Followers::new(32, node.shard().log().clone(), node.replication.context.transfers.clone());
-    let mut network = NetworkFactory { shard_id: 32, links, followers }.new_client(2, &follower.member()).await;
+    let mut network = NetworkFactory { lease: node.shard().lease().clone(), shard_id: 32, links, followers }
+        .new_client(2, &follower.member())
+        .await;
     // openraft reads the log when this stream is polled.
     let began = Instant::now();
     let requests = futures::stream::poll_fn(move |_| {

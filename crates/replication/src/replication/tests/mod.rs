@@ -5,6 +5,7 @@
 mod clocks;
 mod disk_space;
 mod executor;
+mod failover;
 mod failures;
 mod gateway;
 mod late_snapshots;
@@ -286,7 +287,7 @@ impl TestNode {
             start_id: std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap().as_nanos() as u64,
             data_dir: data.path().to_owned(),
             timing: settings.timing.clone(),
-            limits: settings.limits,
+            limits: settings.limits.into(),
             storage: StorageConfig::default(),
             machine: Machine {
                 disk: Arc::new(disk),

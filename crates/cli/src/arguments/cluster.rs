@@ -1,0 +1,123 @@
+//! The arguments of `cirrus cluster` and `cirrus upgrade`.
+
+use clap::{Args, Subcommand};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterCommand {
+    /// Print the command line for a new node, and wait until it has joined and received its share of the data.
+    Add(AddArgs),
+    /// Move all leaders and replicas off a node, and say when it is safe to stop.
+    Drain {
+        /// The node's id.
+        node: u64,
+        /// Make the node active again. This also cancels a removal that is not complete.
+        #[arg(long, conflicts_with = "accept_fewer_replicas")]
+        cancel: bool,
+        /// Go on even if the remaining nodes are too few for the replication factor.
+        #[arg(long)]
+        accept_fewer_replicas: bool,
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+    /// Drain a node, which may be dead, and remove it for good.
+    Remove {
+        /// The node's id.
+        node: u64,
+        /// Go on even if the remaining nodes are too few for the replication factor.
+        #[arg(long)]
+        accept_fewer_replicas: bool,
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+    /// Give a node's replicas to another node, and remove it for good. The node may be dead.
+    Replace {
+        /// The id of the node that goes.
+        node: u64,
+        /// The id of the node that takes its place. It must have joined the cluster.
+        #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
+        with: u64,
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+    /// Show the running and the coming moves of replicas, with their reasons.
+    Plan {
+        /// Wait until nothing is left to move.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Show what has happened to nodes, replicas and settings.
+    Events {
+        /// Show only this many of the latest events. The cluster keeps 1,000.
+        #[arg(long, default_value_t = 50)]
+        limit: usize,
+    },
+    /// Start no further moves, not even to replace a dead node.
+    Pause,
+    /// Let replicas move again.
+    Resume,
+    /// Show or change the settings of the whole cluster.
+    Settings {
+        #[command(subcommand)]
+        command: Option<SettingsCommand>,
+    },
+    /// Compare all replicas of each shard; exit 1 if any differ, 2 if any could not be compared. This reads all data, but the shards keep
+    /// serving requests.
+    Verify(VerifyArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct VerifyArgs {
+    /// Compare only the replicas of this shard. To compare more shards, repeat this option. [default: all shards]
+    #[arg(long, value_name = "ID")]
+    pub(crate) shard: Vec<u32>,
+    /// Maximum amount of data that each replica reads per second, in MiB. [default: 64]
+    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(1..=65_536))]
+    pub(crate) rate_mib: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct ChangeOptions {
+    /// Show what would happen, and change nothing.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Return at once. The cluster completes the change by itself, as it does after Ctrl-C.
+    #[arg(long)]
+    pub(crate) no_wait: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct AddArgs {
+    /// The gRPC address at which the new node will be reached.
+    #[arg(value_name = "HOST:PORT")]
+    pub(crate) address: String,
+    /// The new node's failure zone.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) zone: Option<String>,
+    #[command(flatten)]
+    pub(crate) options: ChangeOptions,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum SettingsCommand {
+    /// Change a setting on all nodes.
+    Set { name: String, value: u64 },
+    /// Give a setting its default again.
+    Reset { name: String },
+    /// List the last 20 versions of the settings.
+    History,
+    /// Return to the values of an earlier version.
+    Rollback {
+        #[arg(id = "earlier", value_name = "VERSION")]
+        version: u64,
+    },
+}
+
+#[derive(Clone, Copy, Debug, Subcommand)]
+pub(crate) enum UpgradeCommand {
+    /// Check that a node can be restarted with this program now; exit 1 if not. Run it with the new version, before each restart.
+    Check,
+    /// Show each node's version, and the next step.
+    Status,
+    /// Switch on the new version's features after an upgrade with --preserve-downgrade. The old version cannot return afterwards.
+    Finalize,
+}

@@ -1,0 +1,43 @@
+//! `cirrus cluster add`: prints a new node's command line, and waits for the node.
+
+use std::net::SocketAddr;
+
+use cirrus_client::v1::{AddNodeRequest, AddNodeResponse, NodeState};
+
+use super::plan::Change;
+use crate::arguments::{AddArgs, Global};
+use crate::commands::Outcome;
+
+/// The distance between a node's default ports for gRPC and HTTP.
+const HTTP_PORT_OFFSET: u16 = 80;
+
+pub(super) async fn run(global: &Global, AddArgs { address, zone, options }: AddArgs) -> Outcome {
+    let client = global.client().await?;
+    let request = AddNodeRequest { address, zone: zone.unwrap_or_default(), dry_run: options.dry_run };
+    let added = client.add_node(request.clone()).await?;
+    let has_joined = added.join.contains(&request.address);
+    let command = (!has_joined).then(|| command_line(&request, &added));
+    let change =
+        Change { node_id: added.node_id, goal: Some(NodeState::Active), plan: added.plan.unwrap_or_default(), command };
+    change.follow(global, &client, options).await
+}
+
+fn command_line(
+    AddNodeRequest { address, zone, .. }: &AddNodeRequest,
+    AddNodeResponse { node_id, join, .. }: &AddNodeResponse,
+) -> String {
+    let (host, port) = address.rsplit_once(':').unwrap_or_default();
+    // With port 0, the node chooses one.
+    let http_port = port.parse::<u16>().ok().and_then(|port| port.checked_add(HTTP_PORT_OFFSET)).unwrap_or(0);
+    let is_local = host == "localhost" || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
+    let (listen, data_dir) = match is_local {
+        true => (host, format!("cirrus-data-{node_id}")),
+        false => (if host.starts_with('[') { "[::]" } else { "0.0.0.0" }, "/var/lib/cirrus".to_owned()),
+    };
+    let zone = if zone.is_empty() { String::new() } else { format!(" --zone={zone}") };
+    format!(
+        "cirrus serve --node-id {node_id} --advertise {address} --listen {listen}:{port} --http-listen {listen}:{http_port} \
+         --data-dir {data_dir}{zone} --join {}",
+        join.join(",")
+    )
+}

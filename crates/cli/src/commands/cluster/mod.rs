@@ -1,0 +1,84 @@
+//! `cirrus cluster`: changes the cluster's nodes and settings.
+
+mod add;
+mod plan;
+mod settings;
+
+use std::process::ExitCode;
+
+use cirrus_client::v1::{DrainNodeRequest, NodeState, PauseMovesRequest, RemoveNodeRequest};
+use serde_json::{Value, json};
+
+use self::plan::Change;
+use super::{Outcome, verify};
+use crate::arguments::{ChangeOptions, ClusterCommand, Format, Global};
+use crate::output;
+
+pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
+    match command {
+        ClusterCommand::Add(args) => add::run(global, args).await,
+        ClusterCommand::Drain { node, cancel, accept_fewer_replicas, options } => {
+            drain(
+                global,
+                DrainNodeRequest { node_id: node, dry_run: options.dry_run, accept_fewer_replicas, cancel },
+                options,
+            )
+            .await
+        }
+        ClusterCommand::Remove { node, accept_fewer_replicas, options } => {
+            remove(global, RemoveNodeRequest { node_id: node, accept_fewer_replicas, ..Default::default() }, options)
+                .await
+        }
+        ClusterCommand::Replace { node, with, options } => {
+            remove(
+                global,
+                RemoveNodeRequest { node_id: node, replacement_node_id: with, ..Default::default() },
+                options,
+            )
+            .await
+        }
+        ClusterCommand::Plan { wait } => plan::run(global, wait).await,
+        ClusterCommand::Events { limit } => events(global, limit).await,
+        ClusterCommand::Pause => pause(global, false).await,
+        ClusterCommand::Resume => pause(global, true).await,
+        ClusterCommand::Settings { command } => settings::run(global, command).await,
+        ClusterCommand::Verify(args) => verify::run(global, args).await,
+    }
+}
+
+async fn drain(global: &Global, request: DrainNodeRequest, options: ChangeOptions) -> Outcome {
+    let client = global.client().await?;
+    let plan = client.drain_node(request).await?.plan.unwrap_or_default();
+    let goal = if request.cancel { NodeState::Active } else { NodeState::Drained };
+    Change { node_id: request.node_id, goal: Some(goal), plan, command: None }.follow(global, &client, options).await
+}
+
+async fn remove(global: &Global, request: RemoveNodeRequest, options: ChangeOptions) -> Outcome {
+    let client = global.client().await?;
+    let plan =
+        client.remove_node(RemoveNodeRequest { dry_run: options.dry_run, ..request }).await?.plan.unwrap_or_default();
+    Change { node_id: request.node_id, goal: None, plan, command: None }.follow(global, &client, options).await
+}
+
+async fn events(global: &Global, limit: usize) -> Outcome {
+    let events = global.client().await?.list_events().await?.events;
+    let events = events[events.len().saturating_sub(limit)..].iter();
+    if global.output == Format::Json {
+        let events = events.map(|event| json!({ "number": event.number, "at_ms": event.at_ms, "text": event.text }));
+        output::json(&json!({ "events": events.collect::<Value>() }))?;
+    } else {
+        let rows = events.map(|event| [output::time(event.at_ms), output::on_one_line(&event.text)]);
+        output::print_table(output::table(["TIME", "EVENT"]).add_rows(rows))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn pause(global: &Global, resume: bool) -> Outcome {
+    global.client().await?.pause_moves(PauseMovesRequest { resume }).await?;
+    match global.output {
+        Format::Json => output::json(&json!({ "paused": !resume }))?,
+        Format::Table if resume => output::line("Replicas move again.")?,
+        Format::Table => output::line("No further move starts until `cirrus cluster resume`, even if a node dies.")?,
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,165 @@
+//! Shows the planned moves, and follows them until a change is complete.
+
+use std::io;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use cirrus_client::Client;
+use cirrus_client::v1::{Move, NodeState, Plan};
+use cirrus_proto::counted;
+use indicatif::ProgressBar;
+use serde_json::{Value, json};
+
+use crate::arguments::{ChangeOptions, Format, Global};
+use crate::commands::Outcome;
+use crate::failure::CommandError;
+use crate::output;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often to print the progress if there is no terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) async fn run(global: &Global, waits: bool) -> Outcome {
+    let client = global.client().await?;
+    if waits {
+        wait(global, &client, |plan| Ok((!plan.moves.is_empty() || plan.incomplete).then(|| remaining(plan)))).await?;
+    }
+    let plan = client.get_plan().await?.plan.unwrap_or_default();
+    match global.output {
+        Format::Json => output::json(&object(&plan))?,
+        Format::Table => print(&plan)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// A change to one node, which the cluster has accepted.
+pub(super) struct Change {
+    pub(super) node_id: u64,
+    /// The node's state at the end. `None`: it is removed.
+    pub(super) goal: Option<NodeState>,
+    pub(super) plan: Plan,
+    /// The command line, if the node has yet to be started.
+    pub(super) command: Option<String>,
+}
+
+impl Change {
+    /// Prints the plan and, unless the options say otherwise, waits until the change is complete.
+    pub(super) async fn follow(&self, global: &Global, client: &Client, options: ChangeOptions) -> Outcome {
+        let node_id = self.node_id;
+        if global.output == Format::Json {
+            output::json(
+                &json!({ "node_id": node_id, "command": self.command, "dry_run": options.dry_run, "plan": object(&self.plan) }),
+            )?;
+        } else {
+            if let Some(command) = &self.command {
+                output::line(format!("Start node {node_id} with an empty data directory:\n\n  {command}\n"))?;
+            }
+            print(&self.plan)?;
+        }
+        if !options.dry_run && !options.no_wait {
+            wait(global, client, |plan| self.pending(plan)).await?;
+        }
+        if global.output == Format::Table {
+            output::line(match self.goal {
+                _ if options.dry_run => "This was a dry run: nothing has changed.".to_owned(),
+                _ if options.no_wait => "The cluster goes on by itself: see `cirrus cluster plan`.".to_owned(),
+                Some(NodeState::Active) => format!("Node {node_id} is active, and has its share of the data."),
+                Some(_) => format!("Node {node_id} is drained. It is safe to stop it."),
+                None => format!("Node {node_id} is removed. Stop it if it still runs, and delete its data directory."),
+            })?;
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Returns what is left to do, or `None` if the change is complete.
+    fn pending(&self, plan: &Plan) -> Result<Option<String>, CommandError> {
+        let (node_id, state) = (self.node_id, plan.get_nodes(self.node_id));
+        let joins = self.goal == Some(NodeState::Active);
+        let is_complete = match state {
+            None if joins => return Ok(Some(format!("waiting for node {node_id} to start"))),
+            // The answering node may be cut off, and may not know the latest changes.
+            _ if plan.incomplete => false,
+            None => true,
+            Some(state) if state.is_leaving() == joins => {
+                return Err(CommandError::local(format!(
+                    "node {node_id} is {} now: see `cirrus cluster events`",
+                    state.name()
+                )));
+            }
+            Some(_) if joins && plan.silent_node_ids.contains(&node_id) => {
+                return Ok(Some(format!("waiting for node {node_id} to answer")));
+            }
+            Some(_) if joins => plan.moves.iter().all(|next| next.to_node_id != node_id),
+            state => state == self.goal,
+        };
+        Ok((!is_complete).then(|| remaining(plan)))
+    }
+}
+
+/// Shows what `pending` returns, until that is `None`.
+async fn wait(
+    global: &Global,
+    client: &Client,
+    pending: impl Fn(&Plan) -> Result<Option<String>, CommandError>,
+) -> Result<(), CommandError> {
+    let spinner = ProgressBar::new_spinner();
+    let mut printed = Instant::now();
+    let unwatched = |message| format!("{message}. The cluster goes on by itself: repeat the command to follow it");
+    loop {
+        let answer = client.get_plan().await.map_err(|error| CommandError::from(error).map_message(unwatched))?;
+        let plan = answer.plan.unwrap_or_default();
+        let Some(progress) = pending(&plan)? else { return Ok(()) };
+        let progress = [vec![progress], plan.obstacles].concat().join("; ");
+        if spinner.is_hidden() && global.output == Format::Table && printed.elapsed() >= LINE_INTERVAL {
+            printed = Instant::now();
+            output::explain(&progress);
+        }
+        spinner.set_message(progress);
+        spinner.tick();
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn remaining(plan: &Plan) -> String {
+    let bytes = plan.moves.iter().map(|next| next.bytes).fold(0, u64::saturating_add);
+    let time = humantime::format_duration(Duration::from_secs(plan.seconds_left));
+    format!("{} with {} to go, about {time}", counted(plan.moves.len(), "move"), output::size(bytes))
+}
+
+fn print(plan: &Plan) -> io::Result<()> {
+    if plan.moves.is_empty() {
+        output::line("No moves are planned.")?;
+    } else {
+        let node = |id: u64| if id == 0 { "-".to_owned() } else { id.to_string() };
+        let row = |next: &Move| {
+            let state = if next.running { "running" } else { "planned" }.to_owned();
+            [
+                next.shard_id.to_string(),
+                node(next.from_node_id),
+                node(next.to_node_id),
+                output::size(next.bytes),
+                state,
+                output::on_one_line(&next.reason),
+            ]
+        };
+        output::print_table(
+            output::table(["SHARD", "FROM", "TO", "DATA", "STATE", "REASON"]).add_rows(plan.moves.iter().map(row)),
+        )?;
+        output::line(format!("\n{}.", remaining(plan)))?;
+    }
+    plan.obstacles.iter().try_for_each(|obstacle| output::line(format!("warning: {obstacle}")))
+}
+
+fn object(plan: &Plan) -> Value {
+    let moves = plan.moves.iter().map(|next| {
+        json!({
+            "shard_id": next.shard_id,
+            "from_node_id": next.from_node_id,
+            "to_node_id": next.to_node_id,
+            "bytes": next.bytes,
+            "running": next.running,
+            "reason": next.reason,
+        })
+    });
+    json!({ "moves": moves.collect::<Value>(), "seconds_left": plan.seconds_left, "obstacles": plan.obstacles })
+}

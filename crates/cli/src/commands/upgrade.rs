@@ -1,0 +1,170 @@
+//! `cirrus upgrade`: checks, shows and finalizes an upgrade. It asks each node itself, since the nodes may all run the previous version.
+
+use std::process::ExitCode;
+
+use cirrus_client::Client;
+use cirrus_client::v1::{NodeState, NodeStatus, StatusResponse, StatusScope};
+use cirrus_proto::feature_level;
+use futures::future::join_all;
+use serde_json::{Value, json};
+
+use super::Outcome;
+use crate::arguments::{Format, Global, UpgradeCommand};
+use crate::failure::CommandError;
+use crate::output;
+use crate::version::VERSION;
+
+/// A voter that lacks more entries than this would hold up writes if another voter stopped.
+const LAG_ENTRIES_MAX: u64 = 1000;
+
+/// The cluster's nodes, with their answers.
+struct Nodes(Vec<(NodeStatus, Option<StatusResponse>)>);
+
+pub(crate) async fn run(global: &Global, command: UpgradeCommand) -> Outcome {
+    let client = global.client().await?;
+    let (object, text, code) = match command {
+        UpgradeCommand::Check => {
+            let problems = Nodes::ask(&client).await?.problems();
+            let (text, code) = match problems.is_empty() {
+                true => (format!("You can restart one node with version {VERSION} now."), ExitCode::SUCCESS),
+                false => (format!("Do not restart a node now:\n- {}", problems.join("\n- ")), ExitCode::FAILURE),
+            };
+            (json!({ "version": VERSION, "problems": problems }), text, code)
+        }
+        UpgradeCommand::Status => {
+            let nodes = Nodes::ask(&client).await?;
+            (nodes.object(), nodes.text(), ExitCode::SUCCESS)
+        }
+        UpgradeCommand::Finalize => {
+            // A node of the previous version would not understand the request.
+            if let Some(step) = Nodes::ask(&client).await?.missing_upgrade() {
+                return Err(CommandError::local(format!("the upgrade cannot be finalized yet. {step}")));
+            }
+            let level = client.finalize_upgrade().await?.feature_level;
+            (json!({ "feature_level": level }), format!("The cluster is at feature level {level}."), ExitCode::SUCCESS)
+        }
+    };
+    match global.output {
+        Format::Json => output::json(&object)?,
+        Format::Table => output::line(text)?,
+    }
+    Ok(code)
+}
+
+impl Nodes {
+    async fn ask(client: &Client) -> Result<Nodes, CommandError> {
+        let status = client.status().await?;
+        if status.nodes.is_empty() {
+            return Err(CommandError::local(format!(
+                "node {} is not ready: {}",
+                status.answering_node_id, status.not_ready
+            )));
+        }
+        let asked = status.nodes.into_iter().map(async |node| {
+            let answer = client.status_in(&node.address, StatusScope::Node).await.ok();
+            let answer = answer.filter(|answer| answer.answering_node_id == node.node_id);
+            (NodeStatus { details: answer.as_ref().map(StatusResponse::own_details), ..node }, answer)
+        });
+        Ok(Nodes(join_all(asked).await))
+    }
+
+    fn answers(&self) -> impl Iterator<Item = &StatusResponse> {
+        self.0.iter().flat_map(|(_, answer)| answer)
+    }
+
+    fn feature_level(&self) -> u32 {
+        self.answers().map(|answer| answer.feature_level).max().unwrap_or(0)
+    }
+
+    /// Returns the reasons not to restart a node with this program now.
+    fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        let (level, supported) = (self.feature_level(), feature_level::MAX);
+        if !(supported - 1..=supported).contains(&level) {
+            problems.push(format!(
+                "the cluster is at feature level {level}; this version needs {} or {supported}",
+                supported - 1
+            ));
+        }
+        for (node, answer) in self.0.iter().filter(|(node, _)| node.state() != NodeState::Drained) {
+            let problem = match answer {
+                None => "does not answer".to_owned(),
+                Some(answer) if !answer.not_ready.is_empty() => format!("is not ready: {}", answer.not_ready),
+                Some(_) if node.disk_low => "has a disk that is nearly full".to_owned(),
+                Some(answer) if self.lags(answer) => "is still catching up".to_owned(),
+                Some(_) => continue,
+            };
+            problems.push(format!("node {} {problem}", node.node_id));
+        }
+        let mut led = self.answers().flat_map(|answer| &answer.shards).filter(|shard| shard.role == "leader");
+        if let Some(shard) = led.find(|shard| shard.voters.len() < 3) {
+            problems.push(format!(
+                "shard {} has fewer than three voters, and would stop until the node is back",
+                shard.shard_id
+            ));
+        }
+        problems
+    }
+
+    fn lags(&self, answer: &StatusResponse) -> bool {
+        let mut voting = answer.shards.iter().filter(|shard| shard.voters.contains(&answer.answering_node_id));
+        voting.any(|own| {
+            let mut others = self.answers().filter_map(|other| other.shards.get(own.shard_id as usize));
+            others.any(|other| other.applied_index.saturating_sub(own.applied_index) > LAG_ENTRIES_MAX)
+        })
+    }
+
+    /// Names the next node that keeps the feature level from rising.
+    fn missing_upgrade(&self) -> Option<String> {
+        let lacking = |(node, _): &(NodeStatus, _)| match &node.details {
+            None => Some((0, format!("Node {} does not answer: start it.", node.node_id))),
+            Some(details) if details.feature_level_max < feature_level::MAX => Some((
+                1,
+                format!("Run `cirrus upgrade check`, and restart node {} with version {VERSION}.", node.node_id),
+            )),
+            Some(_) => None,
+        };
+        self.0.iter().filter_map(lacking).min_by_key(|(rank, _)| *rank).map(|(_, step)| step)
+    }
+
+    fn next_step(&self) -> String {
+        let details = || self.0.iter().flat_map(|(node, _)| &node.details);
+        let step = match self.feature_level() >= feature_level::MAX {
+            true if details().any(|details| details.version != VERSION) => "Not all nodes run this program's version.",
+            true => "The upgrade is complete.",
+            false if details().any(|details| details.preserve_downgrade) => {
+                "The old version can still return. To give that up and switch on the new features: `cirrus upgrade finalize`."
+            }
+            false => "The level rises within seconds.",
+        };
+        self.missing_upgrade().unwrap_or(step.to_owned())
+    }
+
+    fn text(&self) -> String {
+        let row = |(node, _): &(NodeStatus, _)| match &node.details {
+            None => vec![node.node_id.to_string(), "unknown".to_owned()],
+            Some(details) => vec![
+                node.node_id.to_string(),
+                details.version.clone(),
+                details.feature_level_max.to_string(),
+                if details.preserve_downgrade { "yes" } else { "no" }.to_owned(),
+            ],
+        };
+        let table = output::table_text(
+            output::table(["NODE", "VERSION", "HIGHEST LEVEL", "PRESERVES DOWNGRADE"]).add_rows(self.0.iter().map(row)),
+        );
+        format!("{table}\nThe cluster is at feature level {}. {}", self.feature_level(), self.next_step())
+    }
+
+    fn object(&self) -> Value {
+        let nodes = self.0.iter().map(|(NodeStatus { node_id, details, .. }, _)| {
+            json!({
+                "node_id": node_id,
+                "version": details.as_ref().map(|details| &details.version),
+                "feature_level_max": details.as_ref().map(|details| details.feature_level_max),
+                "preserve_downgrade": details.as_ref().map(|details| details.preserve_downgrade),
+            })
+        });
+        json!({ "feature_level": self.feature_level(), "next_step": self.next_step(), "nodes": nodes.collect::<Value>() })
+    }
+}

@@ -1,0 +1,75 @@
+//! Requests for the cluster's status, and requests that change its nodes and settings.
+
+use cirrus_proto::v1::{self, StatusRequest, StatusResponse, StatusScope};
+
+use crate::attempt::{attempt, deadline_header};
+use crate::{Client, ClientError};
+
+impl Client {
+    /// Returns the cluster's status as some node sees it.
+    pub async fn status(&self) -> Result<StatusResponse, ClientError> {
+        self.execute(StatusRequest::default()).await
+    }
+
+    /// Returns the cluster's status as the node at `address` sees it. Makes only one attempt.
+    pub async fn status_of(&self, address: &str) -> Result<StatusResponse, ClientError> {
+        self.status_in(address, StatusScope::Unspecified).await
+    }
+
+    /// Like [`Client::status_of`], with as much detail as the scope asks for.
+    pub async fn status_in(&self, address: &str, scope: StatusScope) -> Result<StatusResponse, ClientError> {
+        let node = self.router().node(address);
+        match attempt(&node, &StatusRequest::from(scope), self.timeout(), deadline_header(self.timeout())).await {
+            Ok(answer) => Ok(answer.into_inner()),
+            Err(trouble) => Err(trouble.into_error(address, false)),
+        }
+    }
+
+    /// Reserves an id for a new node.
+    pub async fn add_node(&self, request: v1::AddNodeRequest) -> Result<v1::AddNodeResponse, ClientError> {
+        self.execute(request).await
+    }
+
+    /// Begins to move all leaders and replicas off a node, or cancels that.
+    pub async fn drain_node(&self, request: v1::DrainNodeRequest) -> Result<v1::DrainNodeResponse, ClientError> {
+        self.execute(request).await
+    }
+
+    /// Begins to remove a node for good.
+    pub async fn remove_node(&self, request: v1::RemoveNodeRequest) -> Result<v1::RemoveNodeResponse, ClientError> {
+        self.execute(request).await
+    }
+
+    /// Returns the running and the coming moves.
+    pub async fn get_plan(&self) -> Result<v1::GetPlanResponse, ClientError> {
+        self.execute(v1::GetPlanRequest {}).await
+    }
+
+    /// Pauses or resumes the moves.
+    pub async fn pause_moves(&self, request: v1::PauseMovesRequest) -> Result<v1::PauseMovesResponse, ClientError> {
+        self.execute(request).await
+    }
+
+    /// Returns the cluster's last events.
+    pub async fn list_events(&self) -> Result<v1::ListEventsResponse, ClientError> {
+        self.execute(v1::ListEventsRequest {}).await
+    }
+
+    /// Returns the kept versions of the cluster's settings.
+    pub async fn get_settings(&self) -> Result<v1::GetSettingsResponse, ClientError> {
+        self.execute(v1::GetSettingsRequest {}).await
+    }
+
+    /// Changes the cluster's settings.
+    pub async fn change_settings(
+        &self,
+        request: v1::ChangeSettingsRequest,
+    ) -> Result<v1::ChangeSettingsResponse, ClientError> {
+        self.execute(request).await
+    }
+
+    /// Raises the feature level, after which older versions cannot return.
+    pub async fn finalize_upgrade(&self) -> Result<v1::FinalizeUpgradeResponse, ClientError> {
+        self.execute(v1::FinalizeUpgradeRequest {}).await
+    }
+}

@@ -1,0 +1,93 @@
+//! Begins to drain or remove a node, unless that would endanger data.
+
+use cirrus_evaluator::catalog::CATALOG_SHARD;
+use cirrus_proto::v1::NodeState;
+use cirrus_proto::{Failure, Reason, counted};
+
+use super::Draft;
+use crate::readiness::listed;
+
+/// An operator's request to move everything off a node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Departure {
+    pub(crate) node_id: u64,
+    /// Whether the node is removed afterwards.
+    pub(crate) is_final: bool,
+    pub(crate) accept_fewer_replicas: bool,
+    /// 0: none.
+    pub(crate) replacement_node_id: u64,
+}
+
+fn refused(text: String) -> Result<(), Failure> {
+    Err(Failure::new(Reason::ChangeRefused, text))
+}
+
+impl Draft {
+    /// Marks the node as leaving. Repeating the request changes nothing. After a failure, the draft must be dropped.
+    pub(crate) fn depart(&mut self, departure: Departure) -> Result<(), Failure> {
+        let Departure { node_id, is_final, replacement_node_id, .. } = departure;
+        if is_final && self.layout.removed_node_ids.contains(&node_id) {
+            return Ok(());
+        }
+        self.check_member("node_id", node_id)?;
+        if replacement_node_id != 0 {
+            self.check_member("replacement_node_id", replacement_node_id)?;
+            if replacement_node_id == node_id
+                || !self.is_active(replacement_node_id)
+                || !self.works(replacement_node_id)
+            {
+                return refused(format!(
+                    "node {replacement_node_id} cannot replace node {node_id}: that takes another node that is active and running"
+                ));
+            }
+            self.layout.nodes.entry(node_id).and_modify(|node| node.replacement_node_id = replacement_node_id);
+        }
+        let (was_leaving, replicas_before) = (self.state(node_id).is_leaving(), self.voters_wanted(CATALOG_SHARD + 1));
+        if is_final {
+            self.set_state(node_id, NodeState::Removing, "is being removed");
+        } else if !was_leaving {
+            self.set_state(node_id, NodeState::Draining, "is being drained");
+        }
+        if was_leaving { Ok(()) } else { self.check_departure(departure, replicas_before) }
+    }
+
+    /// Makes a leaving node active again.
+    pub(crate) fn stay(&mut self, node_id: u64) -> Result<(), Failure> {
+        self.check_member("node_id", node_id)?;
+        if self.state(node_id).is_leaving() {
+            self.layout.nodes.entry(node_id).and_modify(|node| node.replacement_node_id = 0);
+            self.set_state(node_id, NodeState::Active, "is active again");
+        }
+        Ok(())
+    }
+
+    fn check_member(&self, field: &str, node_id: u64) -> Result<(), Failure> {
+        if self.layout.nodes.contains_key(&node_id) {
+            return Ok(());
+        }
+        let nodes = listed(&self.layout.nodes.keys().copied().collect::<Vec<_>>());
+        Err(Failure::invalid_field(field, format!("node {node_id} is not in the cluster; its nodes are {nodes}")))
+    }
+
+    fn check_departure(&self, departure: Departure, replicas_before: usize) -> Result<(), Failure> {
+        let (node_id, replicas) = (departure.node_id, self.voters_wanted(CATALOG_SHARD + 1));
+        if replicas == 0 {
+            return refused(format!("node {node_id} is the last active node: all data would be lost"));
+        }
+        if let Some(leaderless) = self.leaderless() {
+            return refused(format!(
+                "{leaderless}, so node {node_id} may have the only copy of some writes. Start the missing nodes first"
+            ));
+        }
+        if replicas < replicas_before && !departure.accept_fewer_replicas {
+            let risk = if replicas < 3 { ", and would stop if one more node failed" } else { "" };
+            return refused(format!(
+                "without node {node_id}, every shard would have {} instead of {replicas_before}{risk}. Add a node first \
+                 (`cirrus cluster add`), or use --accept-fewer-replicas",
+                counted(replicas, "replica")
+            ));
+        }
+        let (_, end) = self.forecast();
+        end.stranded_on(node_id).map_or(Ok(()), refused)
+    }
+}

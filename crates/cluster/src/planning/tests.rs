@@ -1,0 +1,171 @@
+#![allow(clippy::unwrap_used)]
+
+use super::*;
+
+/// Returns a cluster with a node in each of the zones, whose shards are all on node 1.
+fn cluster(zones: &[&str], shards: u32) -> Draft {
+    let facts = ShardFacts { voters: BTreeSet::from([1]), ..ShardFacts::default() };
+    let observed = Observed {
+        nodes: (1..).zip(zones.iter().map(|zone| NodeFacts::fresh(zone))).collect(),
+        shards: (0..=shards).map(|id| (id, Some(facts.clone()))).collect(),
+    };
+    Draft::new(StoredLayout::default(), observed)
+}
+
+/// Plays the shards' leaders until nothing changes any more.
+fn settled(mut draft: Draft) -> Draft {
+    for _ in 0..1000 {
+        let before = draft.layout.clone();
+        draft.advance();
+        assert!(draft.running().count() <= 2);
+        for (shard_id, shard) in &draft.layout.shards {
+            draft.observed.shards.get_mut(shard_id).unwrap().as_mut().unwrap().voters =
+                shard.voters.iter().copied().collect();
+        }
+        if draft.layout == before {
+            return draft;
+        }
+    }
+    panic!("the moves never end: {:?}", draft.events.last());
+}
+
+fn joined(mut draft: Draft, node_id: u64, zone: &str) -> Draft {
+    draft.observed.nodes.insert(node_id, NodeFacts::fresh(zone));
+    Draft::new(draft.layout, draft.observed)
+}
+
+fn silent(mut draft: Draft, node_id: u64, seconds: u64) -> Draft {
+    draft.observed.nodes.get_mut(&node_id).unwrap().silent_for = Some(Duration::from_secs(seconds));
+    draft
+}
+
+/// Returns the difference between the highest and the lowest number of data shards that count for a node.
+fn spread(draft: &Draft, counts: impl Fn(&ShardLayout, &u64) -> bool) -> usize {
+    let per_node = || {
+        draft
+            .layout
+            .nodes
+            .keys()
+            .map(|id| draft.layout.shards.values().skip(1).filter(|shard| counts(shard, id)).count())
+    };
+    per_node().max().unwrap() - per_node().min().unwrap()
+}
+
+fn removal(node_id: u64) -> Departure {
+    Departure { node_id, is_final: true, ..Departure::default() }
+}
+
+#[test]
+fn replicas_and_leaders_stay_even_while_a_cluster_grows_and_shrinks() {
+    let check = |draft: Draft| {
+        let (draft, nodes) =
+            (settled(draft.clone()), draft.layout.nodes.values().filter(|node| !node.state().is_leaving()).count());
+        assert_eq!(draft.layout.nodes.len(), nodes);
+        assert!(draft.layout.shards.values().skip(1).all(|shard| shard.voters.len() == nodes.min(3)));
+        assert_eq!(draft.layout.shards[&0].voters.len(), if nodes >= 5 { 5 } else { nodes.min(3) });
+        assert!(spread(&draft, |shard, id| shard.voters.contains(id)) <= 1, "{draft:?}");
+        assert!(spread(&draft, |shard, id| shard.leader == *id) <= 1, "{draft:?}");
+        draft
+    };
+    for shards in [1, 2, 8, 17] {
+        let mut draft = (2..=7).fold(cluster(&[""], shards), |draft, node_id| check(joined(draft, node_id, "")));
+        for node_id in 1..=4 {
+            draft.depart(removal(node_id)).unwrap();
+            draft = check(draft);
+        }
+    }
+}
+
+#[test]
+fn every_shard_survives_the_loss_of_a_zone_once_there_are_three() {
+    let draft = settled(joined(settled(cluster(&["a", "a", "a", "b"], 8)), 5, "c"));
+    for shard in draft.layout.shards.values() {
+        assert!(shard.voters.len() == 3 && shard.voters.ends_with(&[4, 5]), "{shard:?}");
+    }
+}
+
+#[test]
+fn nodes_with_a_large_or_busy_shard_get_fewer_others() {
+    for (bytes, entries_per_second) in [(50 << 30, 0.0), (0, 20_000.0)] {
+        let mut draft = settled(cluster(&[""; 6], 12));
+        let heavy = draft.observed.shards.get_mut(&1).unwrap().as_mut().unwrap();
+        (heavy.bytes, heavy.entries_per_second) = (bytes, entries_per_second);
+        let draft = settled(draft);
+        assert!(draft.layout.shards[&1].voters.iter().all(|id| draft.shards_on(*id).len() <= 3), "{draft:?}");
+    }
+}
+
+#[test]
+fn a_silent_node_loses_its_replicas_only_after_the_limit_and_only_to_another_node() {
+    let four = settled(cluster(&[""; 4], 8));
+    assert_eq!(settled(silent(four.clone(), 2, 599)).layout, four.layout);
+    assert!(settled(silent(four, 2, 600)).shards_on(2).is_empty());
+    let three = settled(silent(settled(cluster(&[""; 3], 8)), 2, 600));
+    assert_eq!(three.shards_on(2).len(), 9);
+    assert!(three.plan().obstacles[0].contains("cluster add"));
+}
+
+#[test]
+fn the_plan_lists_the_moves_that_then_happen() {
+    let mut draft = joined(settled(cluster(&[""; 3], 8)), 4, "");
+    draft.layout.paused = true;
+    let mut draft = settled(draft);
+    assert!(draft.shards_on(4).is_empty());
+    let planned: Vec<String> =
+        draft.plan().moves.iter().map(|next| format!("{} is complete", describe(next))).collect();
+    draft.layout.paused = false;
+    let mut happened = settled(draft).events;
+    happened.retain(|event| event.ends_with("is complete"));
+    assert_eq!((planned.len(), planned), (6, happened));
+}
+
+#[test]
+fn a_move_to_a_node_that_vanishes_is_taken_back() {
+    let mut draft = joined(settled(cluster(&[""; 3], 8)), 4, "");
+    draft.advance();
+    assert_eq!(draft.shards_on(4).len(), 2);
+    let draft = settled(silent(draft, 4, 31));
+    assert!(draft.layout.shards.values().all(|shard| shard.voters == [1, 2, 3]));
+}
+
+#[test]
+fn a_refusal_names_what_would_be_lost() {
+    let of = |nodes: usize| settled(cluster(&vec![""; nodes], 2));
+    let anyway = Departure { accept_fewer_replicas: true, ..removal(1) };
+    let mut leaderless = of(4);
+    leaderless.observed.shards.insert(2, None);
+    for (mut draft, departure, expected) in [
+        (of(1), anyway, "all data would be lost"),
+        (of(3), removal(1), "2 replicas instead of 3"),
+        (of(3), removal(9), "its nodes are 1, 2 and 3"),
+        (silent(of(3), 2, 1), anyway, "start the nodes that are down"),
+        (silent(joined(of(3), 4, ""), 4, 1), removal(1), "can take shards 0, 1 and 2 from node 1"),
+        (leaderless, anyway, "no leader answers for shard 2"),
+    ] {
+        let message = draft.depart(departure).unwrap_err().message;
+        assert!(message.contains(expected), "{message}");
+    }
+}
+
+#[test]
+fn a_move_that_hangs_gives_way() {
+    let mut balancing = joined(settled(cluster(&[""; 3], 8)), 4, "");
+    balancing.advance();
+    let mut cut_off = balancing.clone();
+    cut_off.observed.shards.values_mut().flatten().for_each(|facts| facts.unreached = BTreeSet::from([4]));
+    cut_off.advance();
+    assert_eq!(cut_off.running().count(), 0);
+    let mut repairing = silent(balancing, 3, 600);
+    repairing.advance();
+    assert_eq!(repairing.running().map(|moving| moving.from_node_id).collect::<Vec<_>>(), [3, 3]);
+}
+
+#[test]
+fn a_voter_that_is_down_goes_before_one_that_the_majority_needs() {
+    let mut draft = settled(cluster(&[""; 5], 0));
+    draft.depart(removal(5)).unwrap();
+    draft.advance();
+    let mut draft = silent(silent(draft, 1, 1), 2, 1);
+    draft.advance();
+    assert_eq!(draft.layout.shards[&0].voters, [1, 3, 4, 5]);
+}

@@ -1,0 +1,135 @@
+//! Reads and changes the layout for operators' requests, and raises the feature level.
+//!
+//! Any node may compute a change. The catalog accepts it only if the layout is still the one on which it was based. Two operators therefore
+//! cannot each remove a node that the other one counts on.
+
+use std::time::Duration;
+
+use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
+use cirrus_machine::threads;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{ChangeLayout, Command};
+use cirrus_proto::v1::{FinalizeUpgradeRequest, FinalizeUpgradeResponse, ListEventsRequest, ListEventsResponse};
+use cirrus_proto::{Failure, Reason, feature_level};
+use tokio::time::Instant;
+
+use crate::node::ClusterNode;
+use crate::planning::Draft;
+use crate::survey::Survey;
+use crate::upkeep::layout;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Another attempt begins only if this much time is left.
+const ATTEMPT_MIN: Duration = Duration::from_secs(1);
+
+impl ClusterNode {
+    /// Returns the last events.
+    ///
+    /// # Errors
+    /// NOT_READY, DEADLINE_EXCEEDED.
+    pub async fn list_events(&self, _: ListEventsRequest, deadline: Instant) -> Result<ListEventsResponse, Failure> {
+        self.catch_up(deadline).await?;
+        let shard = self.replication.shard(CATALOG_SHARD).ok_or_else(no_catalog)?;
+        Ok(ListEventsResponse { events: catalog::events(&shard.view())? })
+    }
+
+    /// Raises the feature level, even if nodes run with `--preserve-downgrade`.
+    ///
+    /// # Errors
+    /// CHANGE_REFUSED if a node does not answer, or runs an older version.
+    pub async fn finalize_upgrade(
+        &self,
+        _: FinalizeUpgradeRequest,
+        deadline: Instant,
+    ) -> Result<FinalizeUpgradeResponse, Failure> {
+        let survey = self.catch_up(deadline).await?;
+        if self.replication.feature_level() < feature_level::MAX {
+            for node in survey.merged().nodes {
+                let problem = match node.details {
+                    Some(details) if details.feature_level_max >= feature_level::MAX => continue,
+                    Some(details) => format!("still runs version {}: upgrade it first", details.version),
+                    None => {
+                        "does not answer, so its version is unknown: start it, if necessary with an empty directory"
+                            .to_owned()
+                    }
+                };
+                return Err(Failure::new(Reason::ChangeRefused, format!("node {} {problem}", node.node_id)));
+            }
+            self.raise_feature_level(deadline).await?;
+        }
+        Ok(FinalizeUpgradeResponse { feature_level: feature_level::MAX })
+    }
+
+    pub(crate) async fn raise_feature_level(&self, deadline: Instant) -> Result<(), Failure> {
+        let events = vec![format!("the feature level has risen to {}", feature_level::MAX)];
+        let layout = Some((*self.layout()).clone());
+        self.submit_change(ChangeLayout { layout, events, feature_level: feature_level::MAX }, deadline).await
+    }
+
+    pub(crate) async fn store_layout(&self, draft: &Draft, deadline: Instant) -> Result<(), Failure> {
+        let change =
+            ChangeLayout { layout: Some(draft.layout.clone()), events: draft.events.clone(), feature_level: 0 };
+        self.submit_change(change, deadline).await
+    }
+
+    async fn submit_change(&self, change: ChangeLayout, deadline: Instant) -> Result<(), Failure> {
+        let events = change.events.clone();
+        self.command(CATALOG_SHARD, Command { kind: Some(Kind::ChangeLayout(change)) }, deadline, true).await?;
+        events.iter().for_each(|event| tracing::info!("{event}"));
+        Ok(())
+    }
+
+    /// Surveys the nodes, and waits until this node's layout includes every change that the catalog's leader has acknowledged. If the
+    /// catalog has no leader, the layout stays as it is, so that operators can still look at it.
+    pub(super) async fn catch_up(&self, deadline: Instant) -> Result<Survey, Failure> {
+        self.check_speaks_for_cluster()?;
+        let survey = self.survey().await;
+        let shard = self.replication.shard(CATALOG_SHARD).ok_or_else(no_catalog)?;
+        if let Some(led) = survey.led(CATALOG_SHARD) {
+            shard.wait_applied(led.applied_index, deadline).await?;
+        }
+        layout::learn(self).await?;
+        if self.members().is_empty() { Err(no_catalog()) } else { Ok(survey) }
+    }
+
+    /// Lets `change` edit the current layout, and stores the result unless this is a dry run. Begins again if another change came first.
+    pub(super) async fn change_layout<T: Send + 'static>(
+        &self,
+        dry_run: bool,
+        deadline: Instant,
+        change: impl Fn(&mut Draft) -> Result<T, Failure> + Clone + Send + 'static,
+    ) -> Result<T, Failure> {
+        loop {
+            let survey = self.catch_up(deadline).await?;
+            if self.replication.feature_level() < feature_level::LAYOUT {
+                let text =
+                    "this needs feature level 2, and the cluster is still at level 1: see `cirrus upgrade status`";
+                return Err(Failure::new(Reason::ChangeRefused, text));
+            }
+            let (mut draft, change) = (Draft::new((*self.layout()).clone(), survey.observed()), change.clone());
+            // A forecast for many shards takes too long for the runtime's thread, so it gets another one.
+            let turn = self.forecasting.clone().lock_owned().await;
+            let changing = threads::spawn_blocking(move || {
+                let _turn = turn;
+                change(&mut draft).map(|answer| (answer, draft))
+            });
+            let result = match changing.await.map_err(Failure::internal)? {
+                // Store even a layout that has not changed. Only the catalog's leader can confirm that it is the current one.
+                Ok((answer, draft)) if !dry_run => self.store_layout(&draft, deadline).await.map(|()| answer),
+                other => other.map(|(answer, _)| answer),
+            };
+            let may_pass =
+                |reason| reason == Reason::NotReady || reason == Reason::ChangeRefused && !survey.is_complete();
+            match result {
+                Err(failure) if may_pass(failure.reason) && Instant::now() + ATTEMPT_MIN < deadline => {
+                    tokio::time::sleep(RETRY_PAUSE).await
+                }
+                result => return result,
+            }
+        }
+    }
+}
+
+fn no_catalog() -> Failure {
+    Failure::new(Reason::NotReady, "this node does not have the catalog yet").retry_after(RETRY_PAUSE)
+}

@@ -1,0 +1,149 @@
+//! Operators' requests to add, drain and remove nodes, and to see or pause the moves.
+
+use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
+use cirrus_proto::v1::{
+    AddNodeRequest, AddNodeResponse, DrainNodeRequest, DrainNodeResponse, GetPlanRequest, GetPlanResponse,
+    PauseMovesRequest, PauseMovesResponse, RemoveNodeRequest, RemoveNodeResponse,
+};
+use cirrus_proto::{Failure, Reason};
+use tokio::time::Instant;
+
+use crate::node::ClusterNode;
+use crate::planning::{Departure, Draft, NodeFacts, check_zone};
+use crate::upkeep::bootstrap::ADDRESS_BYTES_MAX;
+
+/// Maximum number of ids that are reserved for nodes which have not joined. Beyond it, the oldest reservation is dropped.
+const EXPECTED_NODES_MAX: usize = 64;
+
+impl ClusterNode {
+    /// Reserves an id for the node at an address. If that node is already expected, or runs, returns its id.
+    ///
+    /// # Errors
+    /// INVALID_FIELD; CHANGE_REFUSED if no node can join the cluster.
+    pub async fn add_node(&self, request: AddNodeRequest, deadline: Instant) -> Result<AddNodeResponse, Failure> {
+        let AddNodeRequest { address, zone, dry_run } = request;
+        check_address(&address).map_err(|problem| Failure::invalid_field("address", problem))?;
+        check_zone(&zone).map_err(|problem| Failure::invalid_field("zone", problem))?;
+        self.check_is_open().map_err(|failure| Failure { reason: Reason::ChangeRefused, ..failure })?;
+        let members = self.members();
+        self.change_layout(dry_run, deadline, move |draft| {
+            let runs = |id: &u64| draft.observed.nodes.get(id).is_some_and(|facts| facts.silent_for.is_none());
+            let running: Vec<_> = members.values().filter(|node| runs(&node.node_id)).collect();
+            let join = running.iter().map(|node| node.address.clone()).collect();
+            let node_id = match running.iter().find(|node| node.address == address) {
+                Some(node) => node.node_id,
+                None => reserve_id(draft, &address)?,
+            };
+            let mut observed = draft.observed.clone();
+            observed.nodes.entry(node_id).or_insert_with(|| NodeFacts::fresh(&zone));
+            Ok(AddNodeResponse { node_id, join, plan: Some(Draft::new(draft.layout.clone(), observed).plan()) })
+        })
+        .await
+    }
+
+    /// Checks that other nodes may join the cluster.
+    pub(crate) fn check_is_open(&self) -> Result<(), Failure> {
+        if let Some(shard) = self.replication.shard(CATALOG_SHARD)
+            && catalog::cluster(&shard.view())?.is_some_and(|cluster| cluster.closed)
+        {
+            let text = "this cluster was created by `serve` without --node-id, and nobody can join it. One that grows begins with \
+                        --node-id 1 --expect 1";
+            return Err(Failure::new(Reason::NodeConflict, text));
+        }
+        Ok(())
+    }
+
+    /// Begins to move everything off a node, or cancels that.
+    ///
+    /// # Errors
+    /// INVALID_FIELD for an unknown node; CHANGE_REFUSED, with what would be lost.
+    pub async fn drain_node(&self, request: DrainNodeRequest, deadline: Instant) -> Result<DrainNodeResponse, Failure> {
+        let DrainNodeRequest { node_id, dry_run, accept_fewer_replicas, cancel } = request;
+        self.change_layout(dry_run, deadline, move |draft| {
+            match cancel {
+                true => draft.stay(node_id)?,
+                false => draft.depart(Departure { node_id, accept_fewer_replicas, ..Departure::default() })?,
+            }
+            Ok(DrainNodeResponse { plan: Some(draft.plan()) })
+        })
+        .await
+    }
+
+    /// Begins to remove a node.
+    ///
+    /// # Errors
+    /// Like [`ClusterNode::drain_node`].
+    pub async fn remove_node(
+        &self,
+        request: RemoveNodeRequest,
+        deadline: Instant,
+    ) -> Result<RemoveNodeResponse, Failure> {
+        let RemoveNodeRequest { node_id, dry_run, accept_fewer_replicas, replacement_node_id } = request;
+        self.change_layout(dry_run, deadline, move |draft| {
+            draft.depart(Departure { node_id, is_final: true, accept_fewer_replicas, replacement_node_id })?;
+            Ok(RemoveNodeResponse { plan: Some(draft.plan()) })
+        })
+        .await
+    }
+
+    /// Returns the running and the coming moves.
+    ///
+    /// # Errors
+    /// NOT_READY; CHANGE_REFUSED at the first feature level.
+    pub async fn get_plan(&self, _: GetPlanRequest, deadline: Instant) -> Result<GetPlanResponse, Failure> {
+        self.change_layout(true, deadline, |draft| Ok(GetPlanResponse { plan: Some(draft.plan()) })).await
+    }
+
+    /// Pauses or resumes the moves.
+    ///
+    /// # Errors
+    /// Like [`ClusterNode::get_plan`], and those of a catalog command.
+    pub async fn pause_moves(
+        &self,
+        request: PauseMovesRequest,
+        deadline: Instant,
+    ) -> Result<PauseMovesResponse, Failure> {
+        self.change_layout(false, deadline, move |draft| {
+            if draft.layout.paused == request.resume {
+                draft.layout.paused = !request.resume;
+                draft.events.push(format!("moves were {}", if request.resume { "resumed" } else { "paused" }));
+            }
+            Ok(PauseMovesResponse {})
+        })
+        .await
+    }
+}
+
+fn reserve_id(draft: &mut Draft, address: &str) -> Result<u64, Failure> {
+    let layout = &mut draft.layout;
+    if let Some((node_id, _)) = layout.expected_nodes.iter().find(|(_, expected)| *expected == address) {
+        return Ok(*node_id);
+    }
+    let highest = layout.nodes.keys().chain(&layout.removed_node_ids).chain(layout.expected_nodes.keys()).max();
+    let node_id = highest.unwrap_or(&0).checked_add(1).ok_or_else(|| {
+        Failure::new(
+            Reason::ChangeRefused,
+            "the highest possible id is taken: start the node with an unused id and --join",
+        )
+    })?;
+    if layout.expected_nodes.len() >= EXPECTED_NODES_MAX {
+        layout.expected_nodes.pop_first();
+    }
+    layout.expected_nodes.insert(node_id, address.to_owned());
+    draft.events.push(format!("node {node_id} is expected at {address}"));
+    Ok(node_id)
+}
+
+/// Accepts only plain names, since the address becomes part of a command line.
+fn check_address(address: &str) -> Result<(), String> {
+    if address.len() > ADDRESS_BYTES_MAX {
+        return Err(format!("has {} bytes, the limit is {ADDRESS_BYTES_MAX}", address.len()));
+    }
+    let is_host = |host: &str| {
+        !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:[]".contains(&byte))
+    };
+    match address.rsplit_once(':') {
+        Some((host, port)) if is_host(host) && port.parse::<std::num::NonZeroU16>().is_ok() => Ok(()),
+        _ => Err(format!("{address:?} does not have the form host:port")),
+    }
+}

@@ -1,0 +1,172 @@
+//! Finds what is wrong in the status of a whole cluster, and names the remedy.
+
+use std::collections::BTreeMap;
+
+use cirrus_proto::internal::v1::StoredLayout;
+use cirrus_proto::settings::{self, REPLICATION_FACTOR};
+use cirrus_proto::v1::{NodeState, NodeStatus, ShardStatus, StatusResponse};
+
+use crate::planning::named_shards;
+use crate::readiness::listed;
+use crate::survey::has_hung_disk;
+
+/// A node whose system clock differs by more than this from the median of all nodes' clocks uses a corrected time.
+const CLOCK_SKEW_MAX_MS: u64 = 500;
+const LAG_ENTRIES_MAX: u64 = 10_000;
+/// A disk that will be full sooner than this is reported.
+const DISK_FULL_IN_SECONDS_MIN: u64 = 24 * 60 * 60;
+
+pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
+    let mut warnings = of_shards(status, layout);
+    for node in &status.nodes {
+        warnings.extend([of_presence(node, status), of_disk(node), of_clock(node, status)].into_iter().flatten());
+    }
+    warnings.extend(of_settings(status));
+    if layout.paused {
+        warnings.push("moves are paused, so no dead node is replaced: `cirrus cluster resume`".to_owned());
+    }
+    if status
+        .nodes
+        .iter()
+        .flat_map(|node| &node.details)
+        .any(|details| details.feature_level_max > status.feature_level)
+    {
+        warnings.push("an upgrade is not complete: `cirrus upgrade status`".to_owned());
+    }
+    if status.node(status.answering_node_id).is_none() {
+        warnings.push(format!("node {} is not ready: {}", status.answering_node_id, status.not_ready));
+    }
+    warnings
+}
+
+fn of_shards(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
+    let those = |is_one: &dyn Fn(&ShardStatus) -> bool| {
+        let ids: Vec<u32> = status.shards.iter().filter(|shard| is_one(shard)).map(|shard| shard.shard_id).collect();
+        (!ids.is_empty()).then(|| named_shards(&ids))
+    };
+    let mut warnings = Vec::new();
+    if let Some(shards) = those(&|shard| shard.leader_node_id == 0) {
+        warnings.push(format!("there is no leader for {shards}: start the nodes that are down"));
+    }
+    let is_up = |id: &u64| status.node(*id).is_some_and(|node| node.reachable && !node.disk_failed);
+    if let Some(shards) = those(&|shard| !shard.lost_voters.is_empty() || !shard.voters.iter().all(is_up)) {
+        warnings.push(format!("a replica of {shards} is missing: do not stop another node"));
+    }
+    let staying = status.nodes.iter().filter(|node| !node.state().is_leaving()).count() as u64;
+    let factor = layout.setting(&REPLICATION_FACTOR);
+    // Whoever runs a single node knows that it has no replicas.
+    if status.nodes.len() > 1 && staying < factor {
+        warnings.push(format!("the shards have at most {staying} of {factor} replicas: `cirrus cluster add`"));
+    }
+    for shard in status.shards.iter().filter(|shard| !shard.problem.is_empty()) {
+        let (shard_id, node_id) = (shard.shard_id, status.answering_node_id);
+        if layout.shards.get(&shard_id).is_none_or(|wanted| wanted.voters.contains(&node_id)) {
+            warnings.push(format!("shard {shard_id} lost its data on node {node_id}: {}", shard.problem));
+        }
+    }
+    warnings
+}
+
+fn of_presence(node: &NodeStatus, status: &StatusResponse) -> Option<String> {
+    let id = node.node_id;
+    Some(match &node.details {
+        _ if !node.refusal.is_empty() => {
+            format!("node {id} refuses node {}: {}", status.answering_node_id, node.refusal)
+        }
+        None if node.state() == NodeState::Drained => return None,
+        None if node.state().is_leaving() => {
+            format!("node {id} is leaving, and does not answer: `cirrus cluster plan`")
+        }
+        None if node.replicas == 0 => format!("node {id} does not answer: start it, or `cirrus cluster remove {id}`"),
+        None => {
+            format!("node {id} does not answer: start it, or add a node and `cirrus cluster replace {id} --with NEW`")
+        }
+        Some(details) if !details.not_ready.is_empty() => format!("node {id} is not ready: {}", details.not_ready),
+        Some(_) if node.lag_entries > LAG_ENTRIES_MAX => {
+            format!(
+                "node {id} is {} entries behind. If it does not catch up: `cirrus cluster drain {id}`",
+                node.lag_entries
+            )
+        }
+        Some(_) => return None,
+    })
+}
+
+fn of_disk(node: &NodeStatus) -> Option<String> {
+    const REMEDY: &str = "Free some space, or `cirrus cluster add`";
+    let id = node.node_id;
+    if node.disk_failed {
+        return Some(format!("node {id} cannot write its log: repair its disk, and restart it"));
+    }
+    if has_hung_disk(node) {
+        let seconds = node.disk_wait_ms / 1000;
+        return Some(format!(
+            "the disk of node {id} has not responded for {seconds} s. If it does not recover: `cirrus cluster drain {id}`"
+        ));
+    }
+    if node.disk_low && node.reachable {
+        return Some(format!("the disk of node {id} is nearly full: it stores no new data. {REMEDY}"));
+    }
+    let details = node.details.as_ref()?;
+    if (1..DISK_FULL_IN_SECONDS_MIN).contains(&details.disk_full_in_seconds) {
+        let hours = details.disk_full_in_seconds.div_ceil(3600);
+        return Some(format!("the disk of node {id} will be full within {hours} h. {REMEDY}"));
+    }
+    (details.disk_free_bytes < details.disk_total_bytes / 5)
+        .then(|| format!("the disk of node {id} is over 80 % full. {REMEDY}"))
+}
+
+fn of_clock(node: &NodeStatus, status: &StatusResponse) -> Option<String> {
+    let mut clocks: Vec<i64> =
+        status.nodes.iter().filter(|node| node.reachable).map(|node| node.clock_ahead_ms).collect();
+    clocks.sort_unstable();
+    let ahead_ms = node.clock_ahead_ms.saturating_sub(*clocks.get(clocks.len() / 2)?);
+    (node.reachable && ahead_ms.unsigned_abs() > CLOCK_SKEW_MAX_MS).then(|| {
+        let (id, seconds) = (node.node_id, ahead_ms.unsigned_abs() as f64 / 1000.0);
+        let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
+        format!("the clock of node {id} is {seconds:.1} s {direction} the others: synchronise the clocks, for example with chrony")
+    })
+}
+
+fn of_settings(status: &StatusResponse) -> Vec<String> {
+    let mut nodes_by_value: BTreeMap<&str, BTreeMap<u64, Vec<u64>>> = BTreeMap::new();
+    for node in &status.nodes {
+        for (name, value) in node.details.iter().flat_map(|details| &details.shared_settings) {
+            nodes_by_value.entry(name).or_default().entry(*value).or_default().push(node.node_id);
+        }
+    }
+    let describe = |(name, values): (&str, BTreeMap<u64, Vec<u64>>)| {
+        let values: Vec<String> = values
+            .iter()
+            .map(|(value, ids)| format!("{value} on node{} {}", if ids.len() > 1 { "s" } else { "" }, listed(ids)))
+            .collect();
+        let remedy = match settings::find(name) {
+            Ok(_) => format!("`cirrus cluster settings set {name} VALUE`"),
+            Err(_) => "configure all nodes alike, and restart those that change".to_owned(),
+        };
+        format!("{name} is {}: {remedy}", values.join(", but "))
+    };
+    nodes_by_value.into_iter().filter(|(_, values)| values.len() > 1).map(describe).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use cirrus_proto::v1::NodeDetails;
+
+    use super::*;
+
+    #[test]
+    fn the_wrong_clock_is_named_even_if_it_is_the_answering_nodes() {
+        let node = |(node_id, clock_ahead_ms)| NodeStatus {
+            node_id,
+            clock_ahead_ms,
+            reachable: true,
+            details: Some(NodeDetails::default()),
+            ..Default::default()
+        };
+        let nodes = [(1, 0), (2, -9000), (3, -9010)].map(node).to_vec();
+        let found =
+            warnings(&StatusResponse { answering_node_id: 1, nodes, ..Default::default() }, &StoredLayout::default());
+        assert!(found.len() == 1 && found[0].starts_with("the clock of node 1 is 9.0 s ahead"), "{found:?}");
+    }
+}

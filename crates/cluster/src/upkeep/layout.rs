@@ -1,0 +1,91 @@
+//! Follows the layout and the feature level in this node's replica of the catalog, and puts them into force.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
+use cirrus_machine::threads;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{NodeIdentity, StoredLayout};
+use cirrus_proto::settings::TRANSFER_MIB_PER_SECOND;
+use tokio::time::Instant;
+
+use super::identity;
+use crate::node::ClusterNode;
+
+/// How often to check whether the catalog's replica was started or replaced. New entries are noticed at once.
+const TICK: Duration = Duration::from_millis(200);
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+/// The newest layout that this node has read.
+#[derive(Clone, Default)]
+pub(crate) struct KnownLayout {
+    pub(crate) layout: Arc<StoredLayout>,
+    /// The last entry that the catalog had applied then.
+    pub(crate) read_at: u64,
+}
+
+impl ClusterNode {
+    /// Returns the newest layout that this node knows. It is empty at the first feature level.
+    pub fn layout(&self) -> Arc<StoredLayout> {
+        self.layout.read().layout.clone()
+    }
+}
+
+/// Reads the layout whenever the catalog has changed, until the node stops.
+pub(crate) async fn run(node: Arc<ClusterNode>) {
+    loop {
+        let (next, until) = (node.layout.read().read_at + 1, Instant::now() + TICK);
+        let has_changed = match node.replication.shard(CATALOG_SHARD) {
+            Some(catalog) => catalog.wait_applied(next, until).await.is_ok(),
+            None => false,
+        };
+        if has_changed && let Err(failure) = learn(&node).await {
+            tracing::error!(%failure, "cannot put the cluster's layout into force");
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        if node.layout.read().read_at < next {
+            tokio::time::sleep_until(until).await;
+        }
+    }
+}
+
+/// Reads the layout now.
+pub(crate) async fn learn(node: &ClusterNode) -> Result<(), Failure> {
+    let Some(catalog) = node.replication.shard(CATALOG_SHARD) else { return Ok(()) };
+    let applied = || catalog.state().applied().log_id.map_or(0, |applied| applied.index);
+    let (read_at, layout) = loop {
+        let (before, layout) = (applied(), catalog::layout(&catalog.view())?);
+        if applied() == before {
+            break (before, layout);
+        }
+    };
+    let level = catalog::cluster(&catalog.view())?.map_or(0, |cluster| cluster.feature_level);
+    if level > node.replication.feature_level() {
+        raise_feature_level(node, level).await?;
+    }
+    let mut known = node.layout.write();
+    // A replica of the catalog that is filled again passes through earlier layouts.
+    if read_at > known.read_at {
+        node.limits.set(layout.limits(node.config.limits));
+        node.replication.set_transfer_rate(layout.setting(&TRANSFER_MIB_PER_SECOND) << 20);
+        layout.removed_node_ids.iter().for_each(|node_id| node.replication.exclude_node(*node_id));
+        *known = KnownLayout { layout: Arc::new(layout), read_at };
+    }
+    Ok(())
+}
+
+/// Marks the data directory first, so that no older program opens it after the node has used the new level.
+async fn raise_feature_level(node: &ClusterNode, feature_level: u32) -> Result<(), Failure> {
+    let _one_at_a_time = node.joining.lock().await;
+    let (disk, data_dir) = (node.config.machine.disk.clone(), node.config.data_dir.clone());
+    let store = move || {
+        let stored =
+            identity::load(&*disk, &data_dir)?.ok_or_else(|| Failure::internal("the file IDENTITY is missing"))?;
+        identity::store(&*disk, &data_dir, &NodeIdentity { feature_level, ..stored })
+    };
+    threads::spawn_blocking(store).await.map_err(Failure::internal)??;
+    node.replication.raise_feature_level(feature_level);
+    tracing::info!(feature_level, "the cluster has reached a feature level");
+    Ok(())
+}

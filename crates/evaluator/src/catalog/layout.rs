@@ -1,0 +1,125 @@
+//! Stores the layout, which says where the replicas should be, and the events that led to it.
+//!
+//! | key | value |
+//! | --- | --- |
+//! | `layout` | `StoredLayout` |
+//! | `event/` + the event's number modulo [`EVENTS_KEPT`], big-endian | `ClusterEvent` |
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_engine::{Transaction, View};
+use cirrus_proto::internal::v1::{self as pb, StoredLayout, Table, reply};
+use cirrus_proto::v1::ClusterEvent;
+use cirrus_proto::{Failure, Reason, feature_level, settings};
+use prost::Message as _;
+
+use super::cluster::{CLUSTER_KEY, node_key};
+use super::reads::{Committed, Reads, decode};
+
+const LAYOUT_KEY: &[u8] = b"layout";
+const EVENT_PREFIX: &[u8] = b"event/";
+const EVENTS_KEPT: u64 = 1000;
+const EVENT_CHARACTERS_MAX: usize = 500;
+/// Maximum size of a change, in bytes. A layout takes about 15 bytes for each shard.
+const CHANGE_BYTES_MAX: usize = 256 * 1024;
+
+pub(super) fn read(catalog: &dyn Reads) -> Result<StoredLayout, Failure> {
+    decode("layout", catalog.get(LAYOUT_KEY)?.unwrap_or_default())
+}
+
+/// Returns the layout. It is empty until the catalog's leader has stored one.
+///
+/// # Errors
+/// INTERNAL if the stored data is unreadable.
+pub fn layout(view: &dyn View) -> Result<StoredLayout, Failure> {
+    read(&Committed(view))
+}
+
+/// Returns the kept events, from the oldest to the latest.
+///
+/// # Errors
+/// INTERNAL if the stored data is unreadable.
+pub fn events(view: &dyn View) -> Result<Vec<ClusterEvent>, Failure> {
+    let stored = Committed(view).entries(EVENT_PREFIX)?.into_iter();
+    let mut events: Vec<ClusterEvent> = stored.map(|(_, value)| decode("event", value)).collect::<Result<_, _>>()?;
+    events.sort_by_key(|event| event.number);
+    Ok(events)
+}
+
+/// Replaces the layout, records the events, and deletes the entries of removed nodes. Fails with NOT_READY if the change is based on an
+/// earlier layout.
+pub(crate) fn change_layout(
+    command: &pb::ChangeLayout,
+    transaction: &mut Transaction<'_>,
+) -> Result<reply::Kind, Failure> {
+    let bytes = command.encoded_len();
+    if bytes > CHANGE_BYTES_MAX {
+        return Err(Failure::too_large(Reason::ValueTooLarge, "layout", bytes, CHANGE_BYTES_MAX));
+    }
+    let mut layout = command.layout.clone().ok_or_else(|| Failure::invalid_field("layout", "is missing"))?;
+    let before = read(transaction)?;
+    if (layout.version, layout.last_event) != (before.version, before.last_event) {
+        let failure = Failure::new(Reason::NotReady, "another change to the cluster came first");
+        return Err(failure.retry_after(Duration::from_millis(20)));
+    }
+    raise_feature_level(command.feature_level, transaction)?;
+    check(&layout, &before, transaction)?;
+    for node_id in &layout.removed_node_ids[before.removed_node_ids.len()..] {
+        transaction.remove(Table::Catalog, node_key(*node_id))?;
+    }
+    for text in &command.events {
+        layout.last_event += 1;
+        let text = text.chars().take(EVENT_CHARACTERS_MAX).collect();
+        let event = ClusterEvent { number: layout.last_event, at_ms: transaction.head().clock_ms, text };
+        let key = [EVENT_PREFIX, &(event.number % EVENTS_KEPT).to_be_bytes()].concat();
+        transaction.write(Table::Catalog, key.into(), event.encode_to_vec().into())?;
+    }
+    layout.version += 1;
+    transaction.write(Table::Catalog, Bytes::from_static(LAYOUT_KEY), layout.encode_to_vec().into())?;
+    Ok(reply::Kind::Done(pb::Done {}))
+}
+
+fn raise_feature_level(level: u32, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    let stored = Reads::get(transaction, CLUSTER_KEY)?;
+    let stored = stored.ok_or_else(|| Failure::new(Reason::NotReady, "the cluster is being created"))?;
+    let cluster: pb::StoredCluster = decode("cluster entry", stored)?;
+    let (first, last) = (feature_level::LAYOUT, feature_level::MAX);
+    if !(first..=last).contains(&level.max(cluster.feature_level)) {
+        return Err(Failure::invalid_field("feature_level", format!("must be {first} to {last}, not {level}")));
+    }
+    if level > cluster.feature_level {
+        let raised = pb::StoredCluster { feature_level: level, ..cluster };
+        transaction.write(Table::Catalog, Bytes::from_static(CLUSTER_KEY), raised.encode_to_vec().into())?;
+    }
+    Ok(())
+}
+
+/// Checks what every reader of the layout relies on.
+fn check(layout: &StoredLayout, before: &StoredLayout, catalog: &dyn Reads) -> Result<(), Failure> {
+    let invalid = |problem: String| Err(Failure::invalid_field("layout", problem));
+    let Some(removed) = layout.removed_node_ids.strip_prefix(&before.removed_node_ids[..]) else {
+        return invalid("a removed node cannot return".to_owned());
+    };
+    let is_vacated = |id: &u64| {
+        before.nodes.get(id).is_some_and(|node| node.state().is_leaving())
+            && !layout.nodes.contains_key(id)
+            && !before.shards.values().any(|shard| shard.voters.contains(id))
+    };
+    if let Some(node_id) = removed.iter().find(|id| !is_vacated(id)) {
+        return invalid(format!("node {node_id} was not drained before its removal"));
+    }
+    for node_id in layout.nodes.keys() {
+        if catalog.get(&node_key(*node_id))?.is_none() {
+            return invalid(format!("node {node_id} is not in the cluster"));
+        }
+    }
+    for (shard_id, shard) in &layout.shards {
+        let are_nodes = shard.voters.iter().all(|id| layout.nodes.contains_key(id));
+        if shard.voters.is_empty() || !are_nodes || !shard.voters.is_sorted_by(|a, b| a < b) {
+            return invalid(format!("the voters of shard {shard_id} must be one or more nodes, in ascending order"));
+        }
+    }
+    let mut values = layout.settings.iter().flat_map(|version| &version.values);
+    values.try_for_each(|(name, value)| settings::check(name, *value))
+}

@@ -1,0 +1,8 @@
+//! Feature levels, which hold back new behaviour until all nodes of a cluster support it.
+
+/// The level of version 0.1.
+pub const FIRST: u32 = 1;
+/// The level of version 0.2. The catalog has a layout, replicas move, and followers replace a dead leader early.
+pub const LAYOUT: u32 = 2;
+/// The highest level that this program supports.
+pub const MAX: u32 = LAYOUT;

@@ -1,0 +1,122 @@
+//! The settings of a whole cluster, which the catalog stores: their names, ranges and defaults.
+
+use std::ops::RangeInclusive;
+
+use crate::Failure;
+use crate::internal::v1::StoredLayout;
+use crate::limits::Limits;
+
+/// The definition of a setting.
+#[derive(Debug)]
+pub struct Definition {
+    /// The name that operators type.
+    pub name: &'static str,
+    /// The allowed values.
+    pub range: RangeInclusive<u64>,
+    /// The value while the setting is not set. `None`: each node uses its own configuration.
+    pub default: Option<u64>,
+    /// A description, for a table.
+    pub meaning: &'static str,
+}
+
+/// Half the maximum size of a message.
+const BYTES_MAX: u64 = 8 << 20;
+
+/// Number of replicas of each data shard.
+pub const REPLICATION_FACTOR: Definition =
+    Definition { name: "replication_factor", range: 3..=7, default: Some(3), meaning: "replicas of each shard" };
+/// How long a node may be silent before it counts as dead.
+pub const REPLACE_AFTER_SECONDS: Definition = Definition {
+    name: "replace_after_seconds",
+    range: 5..=31_536_000,
+    default: Some(600),
+    meaning: "silence after which other nodes get a node's replicas",
+};
+/// Maximum number of running moves.
+pub const MOVES_MAX: Definition =
+    Definition { name: "moves_max", range: 1..=64, default: Some(2), meaning: "replicas that move at the same time" };
+/// Each node's budget for sending snapshots.
+pub const TRANSFER_MIB_PER_SECOND: Definition = Definition {
+    name: "transfer_mib_per_second",
+    range: 1..=65_536,
+    default: Some(64),
+    meaning: "rate at which each node copies data to new replicas",
+};
+const VALUE_BYTES: Definition = Definition {
+    name: "limits.value_bytes",
+    range: 1024..=BYTES_MAX,
+    default: None,
+    meaning: "maximum length of a value",
+};
+/// The minimum leaves room for the layout, so that the setting can always be changed back.
+const WRITE_SET_BYTES: Definition = Definition {
+    name: "limits.write_set_bytes",
+    range: 1 << 20..=BYTES_MAX,
+    default: None,
+    meaning: "maximum size of all that one command writes",
+};
+const LIBRARY_BYTES: Definition = Definition {
+    name: "limits.library_bytes",
+    range: 1024..=BYTES_MAX,
+    default: None,
+    meaning: "maximum length of a library's source",
+};
+
+/// All settings.
+pub static ALL: [Definition; 7] = [
+    REPLICATION_FACTOR,
+    REPLACE_AFTER_SECONDS,
+    MOVES_MAX,
+    TRANSFER_MIB_PER_SECOND,
+    VALUE_BYTES,
+    WRITE_SET_BYTES,
+    LIBRARY_BYTES,
+];
+
+/// Returns the setting with this name.
+///
+/// # Errors
+/// INVALID_FIELD, with the names of all settings.
+pub fn find(name: &str) -> Result<&'static Definition, Failure> {
+    ALL.iter().find(|setting| setting.name == name).ok_or_else(|| {
+        let names = ALL.each_ref().map(|setting| setting.name).join(", ");
+        Failure::invalid_field("name", format!("there is no setting \"{name:.64}\"; the settings are {names}"))
+    })
+}
+
+/// Checks a setting's name and value.
+///
+/// # Errors
+/// INVALID_FIELD.
+pub fn check(name: &str, value: u64) -> Result<(), Failure> {
+    let Definition { name, range, .. } = find(name)?;
+    match range.contains(&value) {
+        true => Ok(()),
+        false => {
+            Err(Failure::invalid_field(name, format!("must be {} to {}, not {value}", range.start(), range.end())))
+        }
+    }
+}
+
+impl StoredLayout {
+    /// Returns the value to which a setting was set, if it was.
+    pub fn set_value(&self, name: &str) -> Option<u64> {
+        self.settings.last()?.values.get(name).copied()
+    }
+
+    /// Returns the current value of a setting that has a default.
+    pub fn setting(&self, setting: &Definition) -> u64 {
+        self.set_value(setting.name).or(setting.default).unwrap_or(*setting.range.start())
+    }
+
+    /// Returns a node's limits: those that are set for the cluster, and otherwise the node's `own`.
+    pub fn limits(&self, own: Limits) -> Limits {
+        let or = |setting: Definition, own| self.set_value(setting.name).map_or(own, |value| value as usize);
+        Limits {
+            value_bytes: or(VALUE_BYTES, own.value_bytes),
+            write_set_bytes: or(WRITE_SET_BYTES, own.write_set_bytes),
+            library_bytes: or(LIBRARY_BYTES, own.library_bytes),
+            ..own
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Reads and converts the cluster's status.
+
+use serde_json::{Value, json};
+
+use crate::v1::{NodeDetails, NodeState, NodeStatus, StatusRequest, StatusResponse, StatusScope};
+
+impl From<StatusScope> for StatusRequest {
+    fn from(scope: StatusScope) -> Self {
+        StatusRequest { scope: scope.into() }
+    }
+}
+
+impl NodeState {
+    /// Returns the word for the state. A node is active until the layout says otherwise.
+    pub fn name(self) -> &'static str {
+        match self {
+            NodeState::Unspecified | NodeState::Active => "active",
+            NodeState::Dead => "dead",
+            NodeState::Draining => "draining",
+            NodeState::Drained => "drained",
+            NodeState::Removing => "removing",
+        }
+    }
+
+    /// Whether an operator has asked to move all replicas off the node.
+    pub fn is_leaving(self) -> bool {
+        matches!(self, NodeState::Draining | NodeState::Drained | NodeState::Removing)
+    }
+}
+
+impl StatusResponse {
+    /// Returns a node's entry.
+    pub fn node(&self, node_id: u64) -> Option<&NodeStatus> {
+        self.nodes.iter().find(|node| node.node_id == node_id)
+    }
+
+    /// Returns the details of the answering node. Version 0.1 reports none, so they are then taken from other fields.
+    pub fn own_details(&self) -> NodeDetails {
+        self.node(self.answering_node_id).and_then(|node| node.details.clone()).unwrap_or_else(|| NodeDetails {
+            version: self.version.clone(),
+            feature_level_max: self.feature_level,
+            not_ready: self.not_ready.clone(),
+            ..NodeDetails::default()
+        })
+    }
+}
+
+/// Converts a status to JSON, for the command line and HTTP.
+pub fn to_json(status: &StatusResponse) -> Value {
+    let nodes = status.nodes.iter().map(|node| {
+        json!({
+            "node_id": node.node_id,
+            "address": node.address,
+            "http_address": node.http_address,
+            "reachable": node.reachable,
+            "refusal": node.refusal,
+            "clock_ahead_ms": node.clock_ahead_ms,
+            "disk_low": node.disk_low,
+            "disk_failed": node.disk_failed,
+            "disk_wait_ms": node.disk_wait_ms,
+            "state": node.state().name(),
+            "zone": node.zone,
+            "round_trip_us": node.round_trip_us,
+            "replicas": node.replicas,
+            "leaders": node.leaders,
+            "state_bytes": node.state_bytes,
+            "lag_entries": node.lag_entries,
+            "details": node.details.as_ref().map(details_to_json),
+        })
+    });
+    let shards = status.shards.iter().map(|shard| {
+        let slots = shard.slots.iter().map(|range| json!({ "first": range.first, "last": range.last }));
+        json!({
+            "shard_id": shard.shard_id,
+            "slots": slots.collect::<Vec<_>>(),
+            "leader_node_id": shard.leader_node_id,
+            "term": shard.term,
+            "voters": shard.voters,
+            "learners": shard.learners,
+            "lost_voters": shard.lost_voters,
+            "changing": shard.changing,
+            "lag_entries": shard.lag_entries,
+            "entries_per_second": shard.entries_per_second,
+            "role": shard.role,
+            "problem": shard.problem,
+            "applied_index": shard.applied_index,
+            "last_log_index": shard.last_log_index,
+            "state_disk_bytes": shard.state_disk_bytes,
+            "state_memory_bytes": shard.state_memory_bytes,
+        })
+    });
+    json!({
+        "cluster_id": status.cluster_id,
+        "version": status.version,
+        "feature_level": status.feature_level,
+        "answering_node_id": status.answering_node_id,
+        "not_ready": status.not_ready,
+        "warnings": status.warnings,
+        "nodes": nodes.collect::<Vec<_>>(),
+        "shards": shards.collect::<Vec<_>>(),
+    })
+}
+
+fn details_to_json(details: &NodeDetails) -> Value {
+    json!({
+        "version": details.version,
+        "feature_level_max": details.feature_level_max,
+        "preserve_downgrade": details.preserve_downgrade,
+        "disk_total_bytes": details.disk_total_bytes,
+        "disk_free_bytes": details.disk_free_bytes,
+        "disk_full_in_seconds": details.disk_full_in_seconds,
+        "shared_settings": details.shared_settings,
+        "not_ready": details.not_ready,
+    })
+}

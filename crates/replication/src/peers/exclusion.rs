@@ -1,0 +1,59 @@
+//! Refuses nodes that were removed from the cluster, and nodes whose program is too old for it.
+
+use std::sync::atomic::Ordering;
+
+use cirrus_proto::feature_level;
+use cirrus_proto::internal::v1 as pb;
+
+use super::Peers;
+use crate::node::Node;
+
+/// The message that refuses a removed node. That node recognises this text, and stops its groups.
+pub(super) const REMOVED: &str = "was removed from the cluster. Stop it, and delete its data directory. To use the machine again, \
+                                  get a new id from `cirrus cluster add`";
+
+impl Peers {
+    /// Returns the cluster's feature level, as far as this node knows.
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.feature_level.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn raise_feature_level(&self, level: u32) {
+        self.feature_level.fetch_max(level, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_removed(&self, node_id: u64) -> bool {
+        self.removed.lock().contains(&node_id)
+    }
+
+    /// Records that a node was removed, and drops what it has reported. It may be this node.
+    pub(crate) fn remove(&self, node_id: u64) {
+        if !self.removed.lock().insert(node_id) {
+            return;
+        }
+        if node_id == self.own.node_id {
+            self.outdated.send_replace(Some(format!("{} {REMOVED}", self.own)));
+        }
+        self.forget(node_id);
+    }
+
+    /// Drops everything that a removed node has reported.
+    pub(crate) fn forget(&self, node_id: u64) {
+        self.known.lock().remove(&node_id);
+        self.space.note_peer(node_id, false);
+        self.clock.forget(node_id);
+    }
+
+    pub(crate) fn check_may_take_part(&self, node: &Node, greeting: &pb::Greeting) -> Result<(), String> {
+        if self.is_removed(node.node_id) {
+            return Err(format!("{node} {REMOVED}"));
+        }
+        let (supported, level) = (greeting.feature_level_max.max(feature_level::FIRST), self.feature_level());
+        if supported < level {
+            return Err(format!(
+                "{node} supports feature level {supported}, but the cluster is at {level}: install a newer version"
+            ));
+        }
+        Ok(())
+    }
+}

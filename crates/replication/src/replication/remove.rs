@@ -1,0 +1,91 @@
+//! Deletes a replica that its shard no longer uses.
+//!
+//! A leader just stops talking to a replica that it has removed. The replica's node deletes the data only once another replica has shown
+//! that the removal is committed. The log keeps the replica's id, so that a late message cannot begin it again without its vote.
+
+use cirrus_machine::threads;
+use cirrus_proto::internal::v1 as pb;
+use cirrus_proto::{Failure, feature_level};
+use cirrus_storage::remove_directory;
+
+use super::Replication;
+use crate::log::until_durable;
+use crate::membership::added_at;
+
+impl Replication {
+    /// Whether this node has a replica of the shard on its disk, whether or not it runs.
+    pub fn stores_replica(&self, shard_id: u32) -> bool {
+        self.context.log.replica_id(shard_id) > 0 && !self.context.log.is_removed(shard_id)
+    }
+
+    /// Deletes this node's replica if the description of another replica proves that it was removed from the shard.
+    ///
+    /// # Errors
+    /// INTERNAL if the replica is still being read, or the disk fails.
+    pub async fn remove_if_excluded(&self, shard_id: u32, other: &pb::DescribeReplicaResponse) -> Result<(), Failure> {
+        let _one_at_a_time = self.lock_replica(shard_id).await;
+        // Version 0.1 cannot read a log with a removed replica.
+        if !self.stores_replica(shard_id) || self.feature_level() < feature_level::LAYOUT {
+            return Ok(());
+        }
+        let log = self.context.log.shard(shard_id);
+        let is_abandoned = self.shard(shard_id).is_none_or(|shard| shard.leader().borrow().is_overdue);
+        let last_term = is_abandoned.then(|| log.vote().map_or(0, |vote| vote.term));
+        if !excludes(other, log.replica_id(), last_term) {
+            return Ok(());
+        }
+        if let Some(shard) = self.shard(shard_id) {
+            self.retire(shard).await?;
+        }
+        until_durable(|done| log.remove_replica(done)).await.map_err(Failure::internal)?;
+        self.groups.forget(shard_id);
+        metrics::counter!("cirrus_replicas_removed_total").increment(1);
+        tracing::info!(shard = shard_id, replica = log.replica_id(), "deletes a replica that has moved away");
+        self.remove_state(shard_id).await
+    }
+
+    pub(super) async fn remove_state(&self, shard_id: u32) -> Result<(), Failure> {
+        let (disk, directory) = (self.config.machine.disk.clone(), self.state_of(shard_id));
+        let removed = threads::spawn_blocking(move || remove_directory(&*disk, &directory)).await;
+        removed.map_err(Failure::internal)?.map_err(Failure::internal)
+    }
+}
+
+/// Whether what another replica has applied proves that `replica_id` is no member, and will never become one. That replica may lag, so it
+/// must have passed the entry that added `replica_id`. If a leader was deposed before it could commit this entry, there may be no later
+/// membership. The proof is then an entry from after `last_term`, the last term that the abandoned replica has seen.
+fn excludes(other: &pb::DescribeReplicaResponse, replica_id: u64, last_term: Option<u64>) -> bool {
+    let Some(pb::StoredMembership { log_id: Some(changed), membership: Some(members) }) = &other.membership else {
+        return false;
+    };
+    let has_later_term = last_term.zip(other.applied).is_some_and(|(term, applied)| applied.term > term);
+    !members.nodes.contains_key(&replica_id) && (changed.index > added_at(replica_id) || has_later_term)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn applied(term: u64, changed_at: u64, members: &[u64]) -> pb::DescribeReplicaResponse {
+        let nodes = members.iter().map(|id| (*id, pb::MemberNode::default())).collect();
+        let membership = Some(pb::Membership { nodes, configurations: Vec::new() });
+        pb::DescribeReplicaResponse {
+            applied: Some(pb::LogId { term, index: 900 }),
+            membership: Some(pb::StoredMembership {
+                log_id: Some(pb::LogId { term: 1, index: changed_at }),
+                membership,
+            }),
+            replica: None,
+        }
+    }
+
+    #[test]
+    fn only_a_committed_removal_lets_a_node_delete_a_replica() {
+        assert!(excludes(&applied(2, 60, &[1, 2]), 1050, None));
+        assert!(excludes(&applied(2, 60, &[1, 2]), 3, None));
+        assert!(!excludes(&applied(9, 60, &[1, 1050]), 1050, Some(2)), "it is a member");
+        assert!(!excludes(&applied(2, 40, &[1, 2]), 1050, Some(2)), "the other replica lags");
+        assert!(excludes(&applied(3, 40, &[1, 2]), 1050, Some(2)), "its addition was never committed");
+        assert!(!excludes(&pb::DescribeReplicaResponse::default(), 1050, Some(0)), "the other node knows nothing");
+    }
+}

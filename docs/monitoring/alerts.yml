@@ -1,0 +1,50 @@
+# Alerts for Prometheus. List this file under `rule_files`, and name the job that scrapes the nodes "cirrus".
+groups:
+  - name: cirrus
+    rules:
+      - alert: CirrusNodeDown
+        expr: up{job="cirrus"} == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} does not answer. Start it, or use `cirrus cluster replace`."
+      - alert: CirrusShardWithoutLeader
+        expr: max by (job, shard) (cirrus_shard_has_leader) == 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "Shard {{ $labels.shard }} serves no writes. Start the nodes that `cirrus status` names."
+      - alert: CirrusReplicaMissing
+        expr: max by (job, shard) (cirrus_shard_missing_replicas) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Shard {{ $labels.shard }} lacks a replica. `cirrus cluster plan` shows why it is not rebuilt."
+      - alert: CirrusReplicaBehind
+        expr: max by (job, shard) (cirrus_replica_lag_entries) > 10000
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A replica of shard {{ $labels.shard }} does not keep up. `cirrus status` names its node."
+      - alert: CirrusDiskFilling
+        expr: cirrus_disk_free_bytes / cirrus_disk_size_bytes < 0.2
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is over 80 % full. Free some space, or use `cirrus cluster add`."
+      - alert: CirrusDiskFailed
+        expr: cirrus_log_failures_total > 0 or cirrus_disk_wait_seconds > 10
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its log. Repair its disk, and restart it."
+      - alert: CirrusGroupFailed
+        expr: increase(cirrus_group_failures_total[30m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Shard {{ $labels.shard }} failed on {{ $labels.instance }}. The log of that node has the reason."
+      - alert: CirrusClockSkew
+        expr: abs(cirrus_clock_skew_seconds) > 0.5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from the others. Synchronise it."

@@ -1,0 +1,51 @@
+//! Changes which nodes a test cluster has, and how they are started.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use nix::sys::signal::Signal;
+
+use super::{Node, TestCluster, cirrus_binary};
+use crate::command_line::CommandLine;
+
+impl TestCluster {
+    /// Starts a further node, and waits until it is ready.
+    pub async fn add_node(&mut self, node_id: u64, flags: &[&str]) -> Result<()> {
+        self.nodes.insert(node_id, Node::prepare(self.directory()?, node_id)?);
+        self.set_program(node_id, &cirrus_binary()?, flags)?;
+        self.restart(node_id).await
+    }
+
+    /// Kills a node for good.
+    pub async fn discard(&mut self, node_id: u64) -> Result<()> {
+        self.kill9(node_id).await?;
+        self.nodes.remove(&node_id);
+        Ok(())
+    }
+
+    /// Sets the binary and the further flags for a node's next starts.
+    pub fn set_program(&mut self, node_id: u64, binary: &Path, flags: &[&str]) -> Result<()> {
+        let node = self.nodes.get_mut(&node_id).with_context(|| format!("there is no node {node_id}"))?;
+        (node.binary, node.flags) = (binary.to_owned(), flags.iter().map(ToString::to_string).collect());
+        Ok(())
+    }
+
+    /// Restarts a node with a configuration file of its own.
+    pub async fn reconfigure(&mut self, node_id: u64, config: &str) -> Result<()> {
+        let path = self.directory()?.join(format!("node-{node_id}.toml"));
+        std::fs::write(&path, config)?;
+        self.stop(node_id).await?;
+        self.set_program(node_id, &cirrus_binary()?, &["--config", &path.to_string_lossy()])?;
+        self.restart(node_id).await
+    }
+
+    /// Sends SIGHUP to a node.
+    pub fn hang_up(&self, node_id: u64) -> Result<()> {
+        self.signal(node_id, Signal::SIGHUP)
+    }
+
+    /// Returns the command line, set up for the cluster's present nodes.
+    pub fn command_line(&self) -> CommandLine {
+        CommandLine { endpoints: self.endpoints().join(",") }
+    }
+}

@@ -1,0 +1,46 @@
+//! Checks where a cluster has put its replicas and leaders.
+
+use anyhow::{Context as _, Result, ensure};
+use cirrus_client::Client;
+use cirrus_proto::v1::change_settings_request::Change;
+use cirrus_proto::v1::{ChangeSettingsRequest, NodeStatus, Setting, StatusResponse, StatusScope};
+
+/// Changes a setting of the cluster.
+pub async fn set(client: &Client, name: &str, value: u64) -> Result<()> {
+    let change = Some(Change::Set(Setting { name: name.to_owned(), value }));
+    client.change_settings(ChangeSettingsRequest { change }).await?;
+    Ok(())
+}
+
+/// Checks that nothing moves, and that every shard has all its replicas on these nodes. Returns the status of the whole cluster.
+pub async fn check_replicated(client: &Client, node_ids: &[u64]) -> Result<StatusResponse> {
+    let plan = client.get_plan().await?.plan.context("no plan")?;
+    ensure!(
+        plan.moves.is_empty() && !plan.incomplete && node_ids.iter().all(|id| plan.nodes.contains_key(id)),
+        "{plan:?}"
+    );
+    let known = client.status().await?;
+    let address = &known.node(known.answering_node_id).context("the node is not in the cluster")?.address;
+    let status = client.status_in(address, StatusScope::Cluster).await?;
+    for shard in &status.shards {
+        let voters = if shard.shard_id == 0 && node_ids.len() >= 5 { 5 } else { node_ids.len().min(3) };
+        let is_complete = shard.voters.len() == voters && shard.lost_voters.is_empty() && !shard.changing;
+        ensure!(is_complete && shard.voters.iter().all(|id| node_ids.contains(id)), "{shard:?}");
+    }
+    Ok(status)
+}
+
+/// Like [`check_replicated`]. Also checks that the nodes have equal shares of replicas and leaders, and keep no replica that has moved.
+pub async fn check_even(client: &Client, node_ids: &[u64]) -> Result<StatusResponse> {
+    let status = check_replicated(client, node_ids).await?;
+    let nodes: Vec<&NodeStatus> = status.nodes.iter().filter(|node| node_ids.contains(&node.node_id)).collect();
+    for node in &nodes {
+        for other in &nodes {
+            ensure!(node.replicas <= other.replicas + 1 && node.leaders <= other.leaders + 1, "{node:?} and {other:?}");
+        }
+        let own = client.status_of(&node.address).await?;
+        let held = own.shards.iter().skip(1).filter(|shard| shard.role != "none").count();
+        ensure!(held == node.replicas as usize && own.not_ready.is_empty(), "{own:?}");
+    }
+    Ok(status)
+}

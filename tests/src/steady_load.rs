@@ -1,0 +1,69 @@
+//! The load under which tests change a cluster: 64 clients with all kinds of operations, none of which may fail.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use crate::checker::assert_linearizable;
+use crate::cluster::TestCluster;
+use crate::history::{Event, History};
+use crate::shards::shard_of;
+use crate::workload::{Access, COUNTER_LIBRARY, Mix, Running, Workload};
+
+/// The running clients.
+pub struct SteadyLoad {
+    keys: Vec<String>,
+    running: Running,
+    /// The 99th percentile of the latency before the first change.
+    quiet_p99: Duration,
+}
+
+impl SteadyLoad {
+    /// Starts the clients, and lets them work undisturbed for a moment.
+    pub async fn start(cluster: &TestCluster) -> Result<SteadyLoad> {
+        let client = cluster.client(true).await?;
+        client.upload_library("counter", COUNTER_LIBRARY).await?;
+        let keys: Vec<String> = (0..256).map(|number| format!("key-{number}")).collect();
+        // The pause leaves the processors to other tests. `CIRRUS_TEST_PAUSE_MS` changes it, for measurements.
+        let pause = Duration::from_millis(std::env::var("CIRRUS_TEST_PAUSE_MS").map_or(Ok(150), |text| text.parse())?);
+        let running = Workload { clients: 64, keys: keys.clone(), mix: Mix { lease_get: 3, ..Mix::ALL }, pause }
+            .start(Access::Client(client));
+        running.wait_for_operations(1000).await?;
+        Ok(SteadyLoad { keys, quiet_p99: p99(&running.recorder().history()), running })
+    }
+
+    /// Waits until every client has made some more operations, on average.
+    pub async fn goes_on(&self) -> Result<()> {
+        self.running.wait_for_operations(300).await
+    }
+
+    /// Stops the clients. Checks that no request failed and that nothing was lost. Prints times, which no test depends on.
+    pub async fn check(self, cluster: &TestCluster) -> Result<()> {
+        let recorder = self.running.finish(&self.keys, &cluster.node(cluster.awake()[0])?).await?;
+        let (history, status) = (recorder.history(), cluster.status().await?);
+        let mut writes: BTreeMap<u32, Vec<Duration>> = BTreeMap::new();
+        for (key, events) in &history {
+            writes
+                .entry(shard_of(&status, key)?)
+                .or_default()
+                .extend(events.iter().filter(|event| event.is_acknowledged_write()).map(|event| event.ended));
+        }
+        writes.values_mut().for_each(|times| times.sort_unstable());
+        let gap =
+            writes.values().flat_map(|times| times.windows(2)).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+        let (operations, p99, quiet) = (recorder.counts().0, p99(&history), self.quiet_p99);
+        eprintln!(
+            "{operations} operations; p99 {p99:?}, at first {quiet:?}; longest time without a write to a shard {gap:?}"
+        );
+        assert_linearizable(&history);
+        ensure!(recorder.failures() == 0, "{} of {operations} operations failed", recorder.failures());
+        Ok(())
+    }
+}
+
+fn p99(history: &History) -> Duration {
+    let mut times: Vec<Duration> = history.values().flatten().map(|event: &Event| event.ended - event.at).collect();
+    times.sort_unstable();
+    times.get(times.len() * 99 / 100).copied().unwrap_or_default()
+}

@@ -1,0 +1,149 @@
+//! Nodes come and go while clients work, and no request fails.
+
+use anyhow::{Context as _, Result, ensure};
+use cirrus_proto::v1::ReadConsistency;
+use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::loose_node::LooseNode;
+use cirrus_tests::outcome::TestResult;
+use cirrus_tests::placement::{check_even, set};
+use cirrus_tests::steady_load::SteadyLoad;
+use cirrus_tests::wait::eventually;
+
+/// Waits until the data is spread evenly over the nodes that run.
+async fn wait_even(cluster: &TestCluster) -> Result<()> {
+    let client = cluster.client(true).await?;
+    eventually("replicas and leaders are even", async || check_even(&client, &cluster.awake()).await.map(drop)).await
+}
+
+async fn crash(cluster: &mut TestCluster, load: &SteadyLoad, node_id: u64) -> Result<()> {
+    cluster.kill9(node_id).await?;
+    load.goes_on().await?;
+    cluster.restart(node_id).await
+}
+
+/// Runs `cirrus cluster …` until the cluster accepts it, and returns the output. A node that has just returned may cause a refusal.
+async fn change(cluster: &TestCluster, arguments: &[&str]) -> Result<String> {
+    eventually("the change is made", async || {
+        let run = cluster.command_line().run(&[&["cluster"], arguments].concat()).await?;
+        ensure!(run.code == 0, "{run:?}");
+        Ok(run.output)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn from_one_node_to_five_and_back_to_three_with_kills_in_between() -> TestResult {
+    let mut cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 8, ..ClusterOptions::default() }).await?;
+    let load = SteadyLoad::start(&cluster).await?;
+    for (added, killed) in [([2, 3], 1), ([4, 5], 4)] {
+        for node_id in added {
+            cluster.add_node(node_id, &[]).await?;
+        }
+        crash(&mut cluster, &load, killed).await?;
+        wait_even(&cluster).await?;
+    }
+
+    change(&cluster, &["drain", "1", "--no-wait"]).await?;
+    crash(&mut cluster, &load, 3).await?;
+    assert!(change(&cluster, &["drain", "1"]).await?.contains("safe to stop"));
+    // A drained node has deleted its data, and still serves every request.
+    let shards = cluster.data_directory(1)?.join("shards");
+    eventually("only the catalog is left", async || {
+        ensure!(std::fs::read_dir(&shards)?.count() == 1);
+        cluster.node(1)?.put("through", "node 1").await?;
+        ensure!(cluster.node(1)?.get("through", ReadConsistency::Stale).await?.found);
+        Ok(())
+    })
+    .await?;
+    cluster.discard(1).await?;
+    change(&cluster, &["remove", "1"]).await?;
+
+    change(&cluster, &["remove", "2", "--no-wait"]).await?;
+    cluster.kill9(2).await?;
+    cluster.start_again(2)?;
+    change(&cluster, &["remove", "2"]).await?;
+    load.goes_on().await?;
+    cluster.discard(2).await?;
+    wait_even(&cluster).await?;
+    load.check(&cluster).await?;
+    cluster.identical_replicas(vec![]).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_nodes_replicas_are_rebuilt_without_a_command_and_it_may_return() -> TestResult {
+    let mut cluster = TestCluster::three_nodes().await?;
+    set(&cluster.client(true).await?, "replace_after_seconds", 5).await?;
+    let load = SteadyLoad::start(&cluster).await?;
+    cluster.add_node(4, &[]).await?;
+    cluster.kill9(1).await?;
+    wait_even(&cluster).await?;
+    load.check(&cluster).await?;
+    cluster.command_line().succeeds(&["cluster", "verify"]).await?;
+    assert!(change(&cluster, &["events"]).await?.contains("node 1 has been silent for 5 s"));
+
+    cluster.restart(1).await?;
+    wait_even(&cluster).await?;
+    cluster.command_line().succeeds(&["cluster", "verify"]).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replaced_node_stays_out_with_its_data_and_without() -> TestResult {
+    let mut cluster = TestCluster::three_nodes().await?;
+    let cirrus = cluster.command_line();
+    cirrus.succeeds(&["put", "kept", "yes"]).await?;
+    cluster.kill9(3).await?;
+    eventually("the removal is refused", async || {
+        let refusal = cirrus.fails(&["cluster", "remove", "3"]).await?;
+        ensure!(refusal.contains("CHANGE_REFUSED") && refusal.contains("2 replicas instead of 3"), "{refusal}");
+        Ok(())
+    })
+    .await?;
+    assert!(cirrus.succeeds(&["status"]).await?.contains("`cirrus cluster replace 3 --with NEW`"));
+    cluster.add_node(4, &[]).await?;
+    let planned = change(&cluster, &["replace", "3", "--with", "4", "--dry-run"]).await?;
+    assert_eq!(planned.matches("node 3 is leaving").count(), 5, "{planned}");
+    assert!(change(&cluster, &["plan"]).await?.starts_with("No moves"));
+    change(&cluster, &["replace", "3", "--with", "4"]).await?;
+    wait_even(&cluster).await?;
+
+    for _ in ["with its data", "without"] {
+        cluster.start_again(3)?;
+        eventually("node 3 knows that it was removed", async || {
+            let (code, why) = cluster.http_get(3, "/readyz").await?;
+            ensure!(code == 503 && why.contains("was removed"), "{why}");
+            Ok(())
+        })
+        .await?;
+        assert_eq!(cirrus.succeeds(&["get", "kept"]).await?, "yes\n");
+        cluster.kill9(3).await?;
+        cluster.wipe(3)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_printed_command_line_starts_a_node_that_gets_its_zones_share() -> TestResult {
+    let cluster = TestCluster::start(ClusterOptions { shards: 2, ..ClusterOptions::default() }).await?;
+    let spare = TestCluster::prepare(ClusterOptions { nodes: 1, ..ClusterOptions::default() })?;
+    let (cirrus, address) = (cluster.command_line(), spare.endpoint(1)?);
+    let added = cirrus.json(&["cluster", "add", &address, "--zone", "b", "--no-wait"]).await?;
+    assert_eq!(cirrus.json(&["cluster", "add", "other.example:7100", "--dry-run"]).await?["node_id"], 5);
+    let mut words: Vec<&str> = added["command"].as_str().context("a command")?.split(' ').skip(1).collect();
+    // Another test may use the HTTP port.
+    let http = words.iter().position(|word| *word == "--http-listen").context("an HTTP address")?;
+    words[http + 1] = "127.0.0.1:0";
+    let mut command = std::process::Command::new(cirrus_tests::cluster::cirrus_binary()?);
+    command.args(words).current_dir(spare.directory()?);
+    let _node = LooseNode::start_command(spare.directory()?, "added", command)?;
+
+    assert!(change(&cluster, &["add", &address, "--zone", "b"]).await?.contains("Node 4 is active"));
+    eventually("the new zone has a replica of every shard", async || {
+        let node = &cirrus.json(&["status"]).await?["nodes"][3];
+        ensure!(node["zone"] == "b" && node["replicas"] == 2, "{node}");
+        Ok(())
+    })
+    .await?;
+    Ok(())
+}

@@ -1,0 +1,108 @@
+//! The last release and this version work in one cluster, so that nodes can be upgraded and downgraded one at a time.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
+use cirrus_tests::command_line::{finish, provided_by};
+use cirrus_tests::outcome::TestResult;
+use cirrus_tests::steady_load::SteadyLoad;
+use cirrus_tests::wait::eventually;
+
+/// Starts a cluster of the last release, and returns it with that binary.
+async fn old_cluster(config: &str) -> Result<(TestCluster, PathBuf)> {
+    let old = provided_by("build-previous").await?;
+    let mut cluster = TestCluster::prepare(ClusterOptions { config: config.to_owned(), ..ClusterOptions::default() })?;
+    for node_id in cluster.node_ids() {
+        cluster.set_program(node_id, &old, &[])?;
+    }
+    cluster.start_all().await?;
+    Ok((cluster, old))
+}
+
+/// Restarts all nodes in turn, as the documentation describes it.
+async fn roll(cluster: &mut TestCluster, load: &SteadyLoad, binary: &Path, flags: &[&str]) -> Result<()> {
+    for node_id in cluster.node_ids() {
+        eventually("a node may be restarted", async || {
+            let run = cluster.command_line().run(&["upgrade", "check"]).await?;
+            ensure!(run.code == 0, "{run:?}");
+            Ok(())
+        })
+        .await?;
+        cluster.stop(node_id).await?;
+        cluster.set_program(node_id, binary, flags)?;
+        cluster.restart(node_id).await?;
+        load.goes_on().await?;
+    }
+    Ok(())
+}
+
+async fn wait_for_level(cluster: &TestCluster, level: u32) -> Result<()> {
+    eventually("all nodes are at the level", async || {
+        for node in cluster.all_nodes()? {
+            ensure!(node.status().await?.feature_level == level);
+        }
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
+    let ((mut cluster, old), new) = (old_cluster("").await?, cirrus_binary()?);
+    let cirrus = cluster.command_line();
+    let load = SteadyLoad::start(&cluster).await?;
+    roll(&mut cluster, &load, &new, &["--preserve-downgrade"]).await?;
+    assert!(cirrus.succeeds(&["upgrade", "status"]).await?.contains("The old version can still return"));
+    assert!(cirrus.fails(&["cluster", "pause"]).await?.contains("needs feature level 2"));
+    roll(&mut cluster, &load, &old, &[]).await?;
+    roll(&mut cluster, &load, &new, &[]).await?;
+    wait_for_level(&cluster, 2).await?;
+    roll(&mut cluster, &load, &new, &[]).await?;
+    load.check(&cluster).await?;
+    cluster.identical_replicas(vec![]).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn either_version_refills_the_other_until_the_upgrade_is_final() -> TestResult {
+    let ((mut cluster, old), new) =
+        (old_cluster("[replication]\nsnapshot_log_entries = 10\nkeep_log_entries = 1").await?, cirrus_binary()?);
+    let (cirrus, client) = (cluster.command_line(), cluster.client(true).await?);
+    for number in 0..200 {
+        client.put(format!("key-{number}"), "value").await?;
+    }
+    let preserving: &[&str] = &["--preserve-downgrade"];
+    for (node_id, binary, flags) in
+        [(1, &new, preserving), (2, &new, preserving), (3, &old, &[]), (3, &new, preserving)]
+    {
+        assert!(cirrus.fails(&["upgrade", "finalize"]).await?.contains(&format!("restart node {node_id}")));
+        cluster.stop(node_id).await?;
+        assert_eq!(cirrus.run(&["upgrade", "check"]).await?.code, 1);
+        cluster.wipe(node_id)?;
+        cluster.set_program(node_id, binary, flags)?;
+        cluster.start_again(node_id)?;
+        cluster.wait_ready().await?;
+        assert!(cluster.metric(node_id, "cirrus_state_installs_total").await? > 0.0);
+        eventually("the replicas are identical", async || cluster.identical_replicas(vec![]).await).await?;
+    }
+    cirrus.succeeds(&["upgrade", "finalize"]).await?;
+    wait_for_level(&cluster, 2).await?;
+
+    // Old clients keep working, but old nodes do not return, with their data or without.
+    let mut old_client = tokio::process::Command::new(&old);
+    old_client.args(["get", "key-7", "--endpoints", &cirrus.endpoints]);
+    assert_eq!(finish(old_client, "").await?.output, "value\n");
+    cluster.stop(3).await?;
+    cluster.set_program(3, &old, &[])?;
+    assert!(cluster.refuses_to_start(3).await?.contains("written by a newer version"));
+    cluster.wipe(3)?;
+    cluster.start_again(3)?;
+    eventually("the old node is refused", async || {
+        let (_, why) = cluster.http_get(3, "/readyz").await?;
+        ensure!(why.contains("supports feature level 1, but the cluster is at 2"), "{why}");
+        Ok(())
+    })
+    .await?;
+    Ok(())
+}
