@@ -21,6 +21,7 @@ mod routing;
 mod start;
 mod stop;
 mod survey;
+pub mod trace_context;
 mod upkeep;
 
 pub use cirrus_replication::Timing;

@@ -34,6 +34,7 @@ use tokio::time::Instant;
 use crate::clock::ShardClock;
 use crate::evaluation::{Batch, Evaluation, Evaluator, Leadership, Lost, PendingReply, Turn};
 use crate::mailbox::{Envelope, Executed, Inbox, Mailbox, Message, Settlement};
+use crate::sleep::Sleep;
 use crate::state_machine::read_fence;
 use crate::state_view::StateView;
 use crate::types::{ApplyOutcome, Completion, Group, ProposalBytes, WriteResult};
@@ -45,6 +46,7 @@ pub(crate) const IN_FLIGHT_MAX: usize = 2;
 pub(crate) struct Executor<E> {
     pub(crate) shard_id: u32,
     pub(crate) group: Group,
+    pub(crate) sleep: Arc<Sleep>,
     pub(crate) state: Arc<ShardState>,
     pub(crate) clock: Arc<ShardClock>,
     pub(crate) evaluation: Evaluation<E>,
@@ -181,6 +183,7 @@ impl<E: Evaluator> Executor<E> {
             }
             self.meters.batch_commands.record(batch.replies.len() as f64);
             self.meters.evaluate_seconds.record(batch.evaluated_in.as_secs_f64());
+            self.sleep.wake().await;
             self.propose(&mut leading, batch).await;
         }
         Ok((Some(leading), waiting))

@@ -54,6 +54,7 @@ async fn stand_for_election(shard: Arc<Shard>, ended_node_id: u64) -> Result<(),
     if report.leader != Some(ended_node_id) || vote.leader_id().term != report.term {
         return Ok(());
     }
+    shard.sleep().forget_leader();
     // No replica has the id 0, so this transfer only ends the lease. openraft refuses only transfers to this replica.
     let _ = group.handle_transfer_leader(TransferLeaderRequest::new(vote, 0, None)).await?;
     shard.lease().expired().await;

@@ -132,6 +132,18 @@ impl Groups {
         claimed.leaderships.iter().filter_map(confirm).collect()
     }
 
+    /// Answers a shared heartbeat, and lets the replicas that confirm it sleep.
+    pub(crate) fn follow_idle(&self, claimed: &pb::ConfirmLeader) -> Vec<pb::ConfirmedLeadership> {
+        let confirm = |claim: &pb::Leadership| {
+            let shard = self
+                .get(claim.shard_id)
+                .filter(|shard| shard.replica_id() != claim.replica_id && shard.rests_at(claim))?;
+            shard.sleep().follow(claim.term);
+            Some(pb::ConfirmedLeadership { shard_id: claim.shard_id, replica_id: shard.replica_id() })
+        };
+        claimed.leaderships.iter().filter_map(confirm).collect()
+    }
+
     /// Whether this node's replicas may vote. A restarted replica has forgotten which leader it granted a lease to, so it must not vote
     /// until one election timeout has passed. Otherwise a new leader could be elected while the old one still serves lease reads, which
     /// would be stale.

@@ -5,6 +5,7 @@
 //! reports. It stops announcing a leader that has been silent for longer than an election takes, until that leader is heard from again or
 //! another one is elected.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::Instant as _;
@@ -14,6 +15,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::shard::LeaderView;
+use crate::sleep::Sleep;
 use crate::types::{Group, TypeConfig};
 
 /// Limits on the silence of a leader.
@@ -29,6 +31,7 @@ pub(crate) struct Patience {
 pub(crate) async fn announce(
     replica_id: u64,
     group: Group,
+    sleep: Arc<Sleep>,
     patience: Patience,
     mut known: watch::Receiver<LeaderView>,
     announced: watch::Sender<LeaderView>,
@@ -49,6 +52,7 @@ pub(crate) async fn announce(
                 Err(_) => return,
             },
         };
+        let silence = silence.into_iter().chain(view.leader.as_ref().and_then(|_| sleep.silence())).min();
         let (view, look_again) = match silence.filter(|silence| *silence < patience.silence_max) {
             Some(silence) => {
                 leaderless_since = None;

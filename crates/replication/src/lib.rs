@@ -52,6 +52,7 @@ mod replication;
 mod retention;
 mod serve;
 mod shard;
+mod sleep;
 mod snapshot;
 mod snapshot_transfer;
 mod state_hash;

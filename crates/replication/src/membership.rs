@@ -208,6 +208,7 @@ impl Shard {
         bound: Duration,
         change: impl Future<Output = Result<T, Failure>>,
     ) -> Result<(), Failure> {
+        self.sleep().wake().await;
         match tokio::time::timeout(bound, change).await {
             Ok(changed) => changed.map(drop),
             Err(_) => Err(Failure::new(
@@ -236,6 +237,7 @@ impl Shard {
         }
         let stopped = |error| Failure::internal(format!("shard {}: {error}", self.id()));
         let Some(replica_id) = self.replica_of(to) else { return Err(self.elsewhere()) };
+        self.sleep().hand_over(report.term);
         self.group().trigger().transfer_leader(replica_id).await.map_err(stopped)?;
         let deadline = Instant::now() + bound;
         let mut leader = self.leader();

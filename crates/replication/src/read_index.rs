@@ -141,6 +141,7 @@ impl Round {
             shard_id: *shard_id,
             term: open.led.term,
             replica_id: open.led.replica_id,
+            last_index: 0,
         });
         pb::ConfirmLeader { leaderships: leaderships.collect() }
     }

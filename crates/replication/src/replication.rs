@@ -34,6 +34,7 @@ use crate::peers::Peers;
 use crate::read_index::ReadIndex;
 use crate::serve::serve;
 use crate::shard::{Shard, ShardContext};
+use crate::sleep::share_heartbeats;
 use crate::timing::Timing;
 use crate::trimming::keep_logs_short;
 
@@ -157,6 +158,7 @@ impl Replication {
         let rounds = context.reads.clone().run(Arc::downgrade(&groups), context.links.clone(), silence);
         tokio::spawn(rounds);
         tokio::spawn(replace_ended_leaders(Arc::downgrade(&groups), peers.clone()));
+        tokio::spawn(share_heartbeats(Arc::downgrade(&groups), context.links.clone(), config.timing.clone()));
         tokio::spawn(stop_outdated(Arc::downgrade(&groups), peers.clone()));
         tokio::spawn(stop_groups_if_log_fails(Arc::downgrade(&groups)));
         tokio::spawn(keep_peer_records(Arc::downgrade(&peer_records), peers));

@@ -105,6 +105,10 @@ async fn read<R: AsyncRead + Unpin>(
                     let confirmed = groups.confirmed(&claimed);
                     asked.answer(Body::ConfirmLeaderResponse(pb::ConfirmLeaderResponse { confirmed })).await;
                 }
+                Some(Body::SharedHeartbeat(claimed)) => {
+                    let confirmed = groups.follow_idle(&claimed);
+                    asked.answer(Body::ConfirmLeaderResponse(pb::ConfirmLeaderResponse { confirmed })).await;
+                }
                 Some(body) => drop(tokio::spawn(asked.answer_one(groups.clone(), body))),
                 None => {}
             }
@@ -206,13 +210,17 @@ impl Exchange {
     }
 
     async fn answer_one(self, groups: Arc<Groups>, body: Body) {
+        // A leader that hands over its leadership has given up its lease.
+        let challenges_leader = matches!(&body, Body::Vote(request) if !request.leader_transfer);
         // Of these requests, only a leader's heartbeat may start a new replica.
         let answer = match self.replica(&groups, matches!(body, Body::Heartbeat(_))) {
-            // A leader that hands over its leadership has given up its lease.
-            Ok(_) if matches!(&body, Body::Vote(request) if !request.leader_transfer) && !groups.may_vote() => {
+            Ok(_) if challenges_leader && !groups.may_vote() => {
                 Body::Failed("this node restarted a moment ago and does not vote yet".to_owned())
             }
             Ok((_, term_max)) if term_of(&body) > term_max => far_ahead(term_of(&body)),
+            Ok((shard, _)) if challenges_leader && shard.sleep().has_leader() => {
+                Body::Failed("the shard has a leader, which is idle".to_owned())
+            }
             Ok((shard, _)) => answer_one(&shard, body).await.unwrap_or_else(Body::Failed),
             Err(answer) => answer,
         };

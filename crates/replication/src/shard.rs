@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, SweepExpired};
+use cirrus_proto::internal::v1::{Command, Leadership, SweepExpired};
 use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{NodeLog, ShardLog, ShardState, create_directory};
@@ -36,6 +36,7 @@ use crate::mailbox::{CommandResult, Envelope, Mailbox, Message};
 use crate::network::NetworkFactory;
 use crate::node::Node;
 use crate::read_index::{LedShard, ReadIndex, no_quorum};
+use crate::sleep::Sleep;
 use crate::state_hash::ApplyStops;
 use crate::state_machine::StateMachine;
 use crate::state_view::StateView;
@@ -59,6 +60,7 @@ pub struct Shard {
     log_bytes: metrics::Gauge,
     followers: Arc<Followers>,
     lease: Arc<Lease>,
+    sleep: Arc<Sleep>,
     reads: Arc<ReadIndex>,
     applied: Arc<AppliedIndex>,
     apply_stops: Arc<ApplyStops>,
@@ -145,7 +147,9 @@ impl Shard {
             .map_err(|fatal| Failure::internal(format!("shard {shard_id} does not start: {fatal}")))?;
         let (mailbox, inbox) = Mailbox::new(context.limits.get().mailbox_commands);
         let clock = ShardClock::new(context.links.peers().clock().clone());
+        let sleep = Sleep::new(group.clone(), context.timing.clone());
         let executor = Executor {
+            sleep: sleep.clone(),
             shard_id,
             clock: clock.clone(),
             group: group.clone(),
@@ -166,7 +170,14 @@ impl Shard {
         let links = context.links.clone();
         tokio::spawn(leadership::follow_leadership(replica_id, group.clone(), mailbox.clone(), links, known_sender));
         let (leader_sender, leader) = watch::channel(LeaderView::default());
-        tokio::spawn(announce(replica_id, group.clone(), context.timing.patience(), known, leader_sender));
+        tokio::spawn(announce(
+            replica_id,
+            group.clone(),
+            sleep.clone(),
+            context.timing.patience(),
+            known,
+            leader_sender,
+        ));
         tokio::spawn(leadership::publish(shard_id, leader.clone(), context.links.clone()));
         // An alert on an increase needs the value before the first failure.
         metrics::counter!("cirrus_group_failures_total", "shard" => shard_id.to_string()).increment(0);
@@ -183,6 +194,7 @@ impl Shard {
             log_bytes: metrics::gauge!("cirrus_shard_log_bytes", "shard" => shard_id.to_string()),
             followers,
             lease,
+            sleep,
             reads: context.reads.clone(),
             applied,
             apply_stops,
@@ -227,6 +239,10 @@ impl Shard {
 
     pub(crate) fn lease(&self) -> &Arc<Lease> {
         &self.lease
+    }
+
+    pub(crate) fn sleep(&self) -> &Sleep {
+        &self.sleep
     }
 
     pub(crate) fn followers(&self) -> &Followers {
@@ -387,6 +403,17 @@ impl Shard {
     /// Whether this replica's newest vote is for `replica_id` in `term`. A vote counts even while it is still being saved.
     pub(crate) fn holds_to(&self, replica_id: u64, term: u64) -> bool {
         self.log.vote().is_some_and(|vote| vote.term == term && vote.replica_id == replica_id)
+    }
+
+    /// Whether this replica runs, accepts that leader, and has applied a log that ends where the leader's does.
+    pub(crate) fn rests_at(&self, claim: &Leadership) -> bool {
+        !self.stopping.load(Ordering::Acquire)
+            && self.holds_to(claim.replica_id, claim.term)
+            && self
+                .log
+                .state()
+                .last
+                .is_some_and(|last| last.index == claim.last_index && last.index < self.applied_next())
     }
 
     /// Returns the error that redirects a caller: NOT_LEADER with the leader's address, or NO_LEADER.

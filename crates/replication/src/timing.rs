@@ -19,6 +19,8 @@ pub struct Timing {
     pub election_min_ms: u64,
     /// Maximum of that random time, and length of openraft's lease, in milliseconds.
     pub election_max_ms: u64,
+    /// Number of heartbeats without a write after which a group goes to sleep.
+    pub idle_heartbeats: u32,
     /// Number of entries after which a shard takes a new snapshot.
     pub snapshot_log_entries: u64,
     /// Total size of the entries after which a shard takes a new snapshot, in bytes. The snapshot is due as soon as one of the two limits
@@ -44,6 +46,7 @@ impl Default for Timing {
             heartbeat_ms: 100,
             election_min_ms: 400,
             election_max_ms: 600,
+            idle_heartbeats: 20,
             snapshot_log_entries: 100_000,
             snapshot_log_bytes: 64 << 20,
             keep_log_entries: 50_000,

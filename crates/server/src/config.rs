@@ -26,6 +26,7 @@ mod sql;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod traces;
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
@@ -47,6 +48,7 @@ pub use self::replication::ReplicationSection;
 pub use self::scheduling::Scheduling;
 pub use self::sql::SqlSection;
 pub use self::storage::StorageSection;
+pub use self::traces::TracesSection;
 
 /// All settings of a node. [`ServerConfig::default`] describes a one-node cluster on loopback.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -106,6 +108,8 @@ pub struct ServerConfig {
     pub storage: StorageSection,
     /// Settings for the node's log messages.
     pub log: LogSection,
+    /// The export of traces to an OpenTelemetry collector.
+    pub traces: TracesSection,
 }
 
 impl Default for ServerConfig {
@@ -132,6 +136,7 @@ impl Default for ServerConfig {
             sql: SqlSection::default(),
             storage: StorageSection::default(),
             log: LogSection::default(),
+            traces: TracesSection::default(),
         }
     }
 }

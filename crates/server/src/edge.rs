@@ -21,7 +21,7 @@ use crate::answers;
 use crate::deadline::DeadlinePolicy;
 use crate::observation::Rpc;
 use crate::places::Origin;
-use crate::routing;
+use crate::{routing, traces};
 
 /// The state that all services share.
 pub(crate) struct Edge {
@@ -76,6 +76,7 @@ impl Edge {
         F: Future<Output = Result<Routed<R>, Failure>>,
     {
         let observation = rpc.begin();
+        let span = traces::rpc_span(rpc.name(), request.metadata());
         let outcome = async {
             let _admitted = self.requests.admit()?;
             let (metadata, extensions, message) = request.into_parts();
@@ -87,7 +88,9 @@ impl Edge {
                 Some(failure) => Err(failure),
             }
         }
+        .instrument(span.clone())
         .await;
+        traces::record(&span, &outcome);
         observation.answer(code_of(&outcome));
         respond(outcome?)
     }

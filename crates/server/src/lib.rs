@@ -57,6 +57,7 @@ mod simulated;
 mod sql;
 mod stop;
 mod supervisor;
+mod traces;
 mod turns;
 mod validation;
 mod verify;

@@ -7,9 +7,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::prelude::*;
 
 use crate::config::{LogFormat, LogSection};
 use crate::serve::ServeError;
+use crate::traces::Traces;
 
 /// Where the log goes: to the open file, or else to standard error.
 struct Destination(Mutex<Option<File>>);
@@ -38,19 +40,24 @@ fn open(path: &str) -> Result<Option<File>, ServeError> {
 
 /// Sets up the process's log, unless it already has one, as in a test with several nodes. From now on, SIGHUP no longer ends the process.
 /// Returns the task that reopens the file on this signal.
-pub(crate) fn initialise(section: &LogSection) -> Result<impl Future<Output = ()> + use<>, ServeError> {
+pub(crate) fn initialise(
+    section: &LogSection,
+    traces: Option<&Traces>,
+) -> Result<impl Future<Output = ()> + use<>, ServeError> {
     let path = section.file.clone();
     let destination = Arc::new(Destination(Mutex::new(open(&path)?)));
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(EnvFilter::try_new(&section.filter)?)
+    let lines = tracing_subscriber::fmt::layer()
         .with_writer(Arc::clone(&destination))
         // Otherwise a failed write is reported with `eprintln!`, which panics once the terminal has been closed.
         .log_internal_errors(false)
         .with_ansi(path.is_empty() && io::stderr().is_terminal());
-    let installed = match section.format {
-        LogFormat::Text => builder.try_init(),
-        LogFormat::Json => builder.json().try_init(),
+    let lines = match section.format {
+        LogFormat::Text => lines.boxed(),
+        LogFormat::Json => lines.json().boxed(),
     };
+    let mut layers = vec![lines.with_filter(EnvFilter::try_new(&section.filter)?).boxed()];
+    layers.extend(traces.map(|traces| traces.layer().boxed()));
+    let installed = tracing_subscriber::registry().with(layers).try_init();
     if installed.is_err() {
         tracing::debug!("tracing was set up before; its settings stay");
     }

@@ -13,10 +13,12 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::v1::FollowLogsRequest;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
+use tracing::Instrument as _;
 
 use crate::edge::{Arrival, Edge, Outlet};
 use crate::observation::Rpc;
 use crate::places::Origin;
+use crate::traces;
 
 /// Serves requests from other nodes.
 pub(crate) struct NodeService {
@@ -93,7 +95,9 @@ impl Node for NodeService {
 
     async fn execute(&self, request: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
         let observation = self.execute.begin();
-        let outcome = self.run(request, observation.started()).await;
+        let span = traces::rpc_span(self.execute.name(), request.metadata());
+        let outcome = self.run(request, observation.started()).instrument(span.clone()).await;
+        traces::record(&span, &outcome);
         observation.answer(crate::edge::code_of(&outcome));
         Ok(Response::new(outcome?))
     }

@@ -21,6 +21,7 @@ use crate::http::{Gateway, HttpHosts, LateEdge, WholeBodies};
 use crate::incoming::Incoming;
 use crate::places::{Patience, Places, Protocol};
 use crate::stop::Stop;
+use crate::traces::Traces;
 use crate::{grpc, http, logging, observation, readiness, supervisor, validation};
 
 /// Maximum number of connections from probes, metrics scrapers and clients without gRPC.
@@ -37,7 +38,7 @@ pub enum ServeError {
     /// The log filter is unusable.
     #[error("configuration: log.filter: {0}")]
     LogFilter(#[from] tracing_subscriber::filter::ParseError),
-    /// The log's file or its signal cannot be set up.
+    /// The log's file, its signal or the export of traces cannot be set up.
     #[error("log: {0}")]
     Log(String),
     /// The recorder for metrics cannot be installed.
@@ -68,7 +69,8 @@ pub enum ServeError {
 /// Fails if the node cannot start, or if its gRPC server fails. Only the probes report other problems.
 pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Result<(), ServeError> {
     validation::validate(&config)?;
-    let reopening = logging::initialise(&config.log)?;
+    let traces = Traces::start(&config)?;
+    let reopening = logging::initialise(&config.log, traces.as_ref())?;
     let recorder = observation::recorder().map_err(ServeError::Metrics)?;
     let connections_max = config.limits.connections.min(connections_by_files());
 
@@ -138,6 +140,9 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Re
     tokio::select! {
         result = &mut serving => result?,
         () = shutdown => stop.run(&node, &under_way, serving).await?,
+    }
+    if let Some(traces) = traces {
+        traces.stop().await;
     }
     tracing::info!("stopped");
     Ok(())

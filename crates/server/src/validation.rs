@@ -69,6 +69,9 @@ fn addresses(config: &ServerConfig) -> Result<(), ConfigError> {
     for address in &config.join {
         reachable("join", address)?;
     }
+    if !config.traces.collector.is_empty() {
+        reachable("traces.collector", &config.traces.collector)?;
+    }
     for host in &config.http_hosts {
         let problem = format!("{host:?} is not the name of a host; leave out the port");
         require(!host.contains([':', '/']), "http_hosts", problem)?;

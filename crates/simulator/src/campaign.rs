@@ -32,7 +32,8 @@ const REPEAT_EVERY: u64 = 100;
 
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total` is not among them: openraft already
 /// refuses the proposals of a deposed leader, so that its fence is only a second barrier.
-const RARE_PATHS: [(&str, &str); 16] = [
+const RARE_PATHS: [(&str, &str); 17] = [
+    ("cirrus_group_wakes_total", "sleeping groups that were woken"),
     ("operator_drains", "nodes that were drained"),
     ("operator_deaths", "dead nodes that were replaced without a command"),
     ("cirrus_replicas_removed_total", "replicas that moved away"),

@@ -88,6 +88,7 @@ pub(crate) struct Settings {
     /// How far the clients' clock is ahead, in milliseconds.
     pub(crate) clients_ahead_ms: i64,
     snapshot_log_entries: u64,
+    idle_heartbeats: u32,
     keep_log_entries: u64,
     catch_up_log_bytes: u64,
     segment_bytes: usize,
@@ -105,6 +106,7 @@ impl Settings {
             shards: dice.within(1..=2) as u32 + u32::from(resizes),
             session_idle_ms: dice.one_of(&[10_000, 600_000]),
             clients_ahead_ms: dice.one_of(&[0, 0, 0, 3_600_000, -3_600_000]),
+            idle_heartbeats: dice.one_of(&[1, 20]),
             snapshot_log_entries: dice.one_of(&[50, 200, 100_000]),
             keep_log_entries: dice.one_of(&[5, 50, 50_000]),
             catch_up_log_bytes: dice.one_of(&[4 << 10, 2 << 30]),
@@ -187,6 +189,7 @@ impl NodeHost {
         process.spawn(async move {
             let adjust = |config: &mut NodeConfig| {
                 config.timing.snapshot_log_entries = settings.snapshot_log_entries;
+                config.timing.idle_heartbeats = settings.idle_heartbeats;
                 config.timing.keep_log_entries = settings.keep_log_entries;
                 config.timing.catch_up_log_bytes = settings.catch_up_log_bytes;
                 config.storage.log.segment_bytes = settings.segment_bytes;

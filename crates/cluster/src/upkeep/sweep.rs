@@ -7,8 +7,9 @@ use cirrus_engine::{Transaction, evaluate};
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, SweepExpired, reply};
+use cirrus_proto::limits::Limits;
 use cirrus_proto::{Advice, Failure};
-use cirrus_replication::{Shard, StateView};
+use cirrus_replication::Shard;
 use tokio::time::Instant;
 
 use crate::node::ClusterNode;
@@ -22,11 +23,18 @@ const COMMAND_BOUND: Duration = Duration::from_secs(5);
 pub(crate) async fn run(node: Arc<ClusterNode>) {
     loop {
         tokio::time::sleep(TICK).await;
-        for (shard_id, shard) in node.replication.shards() {
-            if !shard.leads() {
-                continue;
-            }
-            match sweep(&node, &shard).await {
+        let (mut shards, limits) = (node.replication.shards(), node.limits());
+        // Check all shards on one thread, since changing threads costs more than checking an idle shard. `sweep` reports any failure.
+        let due = threads::spawn_blocking(move || {
+            shards.retain(|_, shard| shard.leads() && is_due(shard, &limits).unwrap_or(true));
+            shards
+        });
+        for (shard_id, shard) in due
+            .await
+            .inspect_err(|error| tracing::error!(%error, "the check for expired data failed"))
+            .unwrap_or_default()
+        {
+            match sweep(&shard).await {
                 Ok(()) => {}
                 Err(failure) if failure.advice() == Advice::Report => {
                     tracing::error!(shard = shard_id, %failure, "sweep failed");
@@ -38,19 +46,17 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
     }
 }
 
-async fn sweep(node: &ClusterNode, shard: &Shard) -> Result<(), Failure> {
-    // Propose a sweep only if there is something to remove, so that nothing is written to an idle shard's log.
-    while is_due(node, shard).await? {
+async fn sweep(shard: &Shard) -> Result<(), Failure> {
+    loop {
         let outcome = shard.execute(sweep_command(SWEEP_LIMIT), Instant::now() + COMMAND_BOUND).await?;
         let Some(reply::Kind::Sweep(swept)) = outcome.reply.kind else {
             return Err(Failure::internal("a sweep answered with something else"));
         };
         metrics::counter!("cirrus_expired_total", "shard" => shard.id().to_string()).increment(swept.removed.into());
         if !swept.more {
-            break;
+            return Ok(());
         }
     }
-    Ok(())
 }
 
 fn sweep_command(limit: u32) -> Command {
@@ -58,14 +64,10 @@ fn sweep_command(limit: u32) -> Command {
 }
 
 /// Whether a sweep would remove anything. Evaluates a sweep of one item on the applied state, and discards its effects.
-async fn is_due(node: &ClusterNode, shard: &Shard) -> Result<bool, Failure> {
-    let (state, clock, limits) = (shard.state().clone(), shard.clock().clone(), node.limits());
-    let evaluate = move || {
-        let view = StateView(&state);
-        let mut transaction = Transaction::new(&view, clock.head_now(&view)?, &limits);
-        let reply = evaluate(&sweep_command(1), &mut transaction)?;
-        Ok(matches!(reply.kind, Some(reply::Kind::Sweep(outcome)) if outcome.removed > 0))
-    };
-    // This may wait for the disk.
-    threads::spawn_blocking(evaluate).await.map_err(Failure::internal)?
+/// This keeps sweeps out of an idle shard's log. It may wait for the disk.
+fn is_due(shard: &Shard, limits: &Limits) -> Result<bool, Failure> {
+    let view = shard.view();
+    let mut transaction = Transaction::new(&view, shard.clock().head_now(&view)?, limits);
+    let reply = evaluate(&sweep_command(1), &mut transaction)?;
+    Ok(matches!(reply.kind, Some(reply::Kind::Sweep(outcome)) if outcome.removed > 0))
 }

@@ -43,6 +43,7 @@ impl ReplicationSection {
             keep_log_bytes: self.keep_log_mib << 20,
             catch_up_log_bytes: self.catch_up_log_mib << 20,
             node_log_bytes: self.node_log_mib << 20,
+            ..Timing::default()
         }
     }
 }

@@ -6,7 +6,7 @@ use axum::body::Bytes;
 use axum::extract::connect_info::ConnectInfo;
 use axum::extract::{FromRequest, FromRequestParts as _, Request};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
-use cirrus_cluster::ClusterNode;
+use cirrus_cluster::{ClusterNode, trace_context};
 use cirrus_proto::v1::RequestId;
 use cirrus_proto::{Failure, Reason};
 
@@ -87,6 +87,11 @@ impl Asked {
     /// Wraps a message in a gRPC request from this connection.
     pub(super) fn request<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
+        for name in trace_context::HEADERS {
+            if let Some(value) = self.headers.get(name).and_then(|value| value.as_bytes().try_into().ok()) {
+                request.metadata_mut().insert(name, value);
+            }
+        }
         request.extensions_mut().insert(Origin { place: Arc::clone(&self.place), number: 0 });
         request
     }
