@@ -39,6 +39,13 @@ async fn from_one_node_to_five_and_back_to_three_with_kills_in_between() -> Test
         for node_id in added {
             cluster.add_node(node_id, &[]).await?;
         }
+        if killed == 1 {
+            eventually("the first node's flags cause a warning", async || {
+                ensure!(cluster.command_line().succeeds(&["status"]).await?.contains("would create a second cluster"));
+                Ok(())
+            })
+            .await?;
+        }
         crash(&mut cluster, &load, killed).await?;
         wait_even(&cluster).await?;
     }
@@ -100,6 +107,7 @@ async fn a_replaced_node_stays_out_with_its_data_and_without() -> TestResult {
         Ok(())
     })
     .await?;
+    assert_eq!(cirrus.run(&["status", "--check"]).await?.code, 1);
     assert!(cirrus.succeeds(&["status"]).await?.contains("`cirrus cluster replace 3 --with NEW`"));
     cluster.add_node(4, &[]).await?;
     let planned = change(&cluster, &["replace", "3", "--with", "4", "--dry-run"]).await?;

@@ -150,3 +150,44 @@ async fn a_node_that_was_started_alone_does_not_pretend_to_join_others() -> Test
     node.until_it_logs("belongs to a cluster of one node").await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_a_damaged_log_returns_once_its_directory_is_removed() -> TestResult {
+    let mut cluster = TestCluster::start(ClusterOptions { shards: 1, ..ClusterOptions::default() }).await?;
+    cluster.client(true).await?.put("key", "to be damaged").await?;
+    cluster.identical_replicas(vec![]).await?;
+    cluster.client(true).await?.put("later", "value").await?;
+    cluster.identical_replicas(vec![]).await?;
+    cluster.stop(2).await?;
+    let segment = cluster.data_directory(2)?.join("log/00000000000000000001.segment");
+    let mut bytes = std::fs::read(&segment)?;
+    let position = bytes.windows(13).position(|window| window == b"to be damaged").unwrap();
+    bytes[position] ^= 1;
+    std::fs::write(&segment, bytes)?;
+    assert!(cluster.refuses_to_start(2).await?.contains("damaged"));
+    cluster.wipe(2)?;
+    cluster.start_again(2)?;
+    cluster.wait_ready().await?;
+    cluster.identical_replicas(vec![]).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_of_all_stopped_nodes_restore_the_cluster() -> TestResult {
+    let mut cluster = TestCluster::start(ClusterOptions { shards: 1, ..ClusterOptions::default() }).await?;
+    for (value, restores) in [("in the copies", false), ("later", true)] {
+        cluster.client(true).await?.put("key", value).await?;
+        cluster.stop_all().await?;
+        for node_id in cluster.node_ids() {
+            let data = cluster.data_directory(node_id)?;
+            match restores {
+                false => copy(data, &data.with_extension("copy"))?,
+                true => cluster.wipe(node_id).and_then(|()| copy(&data.with_extension("copy"), data))?,
+            }
+        }
+        cluster.start_all().await?;
+    }
+    assert_eq!(cluster.client(true).await?.get("key").await?.value, "in the copies");
+    cluster.identical_replicas(vec![]).await?;
+    Ok(())
+}

@@ -170,5 +170,11 @@ async fn or_else_it_is_found() -> TestResult {
     let output = cluster_verify(&cluster, &["--shard", &other]).await?;
     assert_eq!(output.status.code(), Some(2), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stdout).contains("incomplete"), "{output:?}");
+
+    // The remedy for a replica that differs.
+    cluster.wipe(2)?;
+    cluster.start_again(2)?;
+    cluster.wait_ready().await?;
+    cluster.identical_replicas(vec![]).await?;
     Ok(())
 }

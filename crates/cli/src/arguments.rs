@@ -102,6 +102,9 @@ pub(crate) enum Command {
         /// Show the status again every second, until you press Ctrl-C.
         #[arg(long)]
         watch: bool,
+        /// Exit with 1 if there is a warning.
+        #[arg(long, conflicts_with = "watch")]
+        check: bool,
     },
     /// Add, drain, remove and replace nodes, change the cluster's settings, and compare its replicas.
     #[command(subcommand)]

@@ -167,6 +167,10 @@ impl Trouble {
             Trouble::NotSent(problem) => {
                 ClientError::new(Code::Unavailable, format!("node {node} is unreachable: {problem}"))
             }
+            Trouble::Foreign(Code::Unimplemented, message) if message.is_empty() => ClientError::new(
+                Code::Unimplemented,
+                format!("node {node} does not know this request: it may run an older version"),
+            ),
             Trouble::Lost(problem) => {
                 ClientError::new(Code::Unavailable, format!("the connection to node {node} broke: {problem}"))
             }

@@ -90,7 +90,7 @@ impl Router {
         }
         let mut table = Table { shard_count: 0, leaders: Vec::new(), nodes: BTreeMap::new(), order: Vec::new() };
         for endpoint in &config.endpoints {
-            let address = endpoint.trim().trim_start_matches("http://").trim_end_matches('/');
+            let address = address_of(endpoint);
             if !address.is_empty() {
                 table.node(address, &config, &cluster);
             }
@@ -250,9 +250,21 @@ impl Router {
                 None => table.leaders.get(shard).cloned().flatten(),
             })
             .collect();
+        // Drop nodes that were removed. A later answer or hint brings back one that is still there.
+        let stays = |address: &str| {
+            view.addresses.is_empty()
+                || view.addresses.contains(address)
+                || self.config.endpoints.iter().any(|endpoint| address_of(endpoint) == address)
+        };
+        table.nodes.retain(|address, _| stays(address));
+        table.order.retain(|node| stays(node.address()));
         table.leaders = leaders;
         table.shard_count = view.shard_count;
     }
+}
+
+fn address_of(endpoint: &str) -> &str {
+    endpoint.trim().trim_start_matches("http://").trim_end_matches('/')
 }
 
 #[cfg(test)]
@@ -295,7 +307,7 @@ mod tests {
         assert_eq!(router.leader_address(b"k").as_deref(), Some("c:1"), "no leader now: the last one known");
         router.adopt(view(&[Some("a:1"), Some("b:1")]));
         assert_eq!(router.leader_address(b"k").as_deref(), Some("b:1"));
-        assert_eq!(router.addresses(), ["a:1", "b:1", "c:1"]);
+        assert_eq!(router.addresses(), ["a:1", "b:1"], "the third node is no longer in the cluster");
     }
 
     #[tokio::test]

@@ -43,7 +43,7 @@ impl Forwarder {
         }
     }
 
-    fn request<T>(&self, message: T) -> tonic::Request<T> {
+    pub(crate) fn request<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         crate::trace_context::pass_on(request.metadata_mut());
         if let Some(cluster_id) = self.cluster_id.get() {

@@ -9,9 +9,10 @@ use cirrus_proto::internal::v1::{
     Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, Reply, execute_request, execute_response,
 };
 use cirrus_proto::v1::ReadConsistency;
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{FORWARDED_METADATA, Failure, Reason, feature_level};
 use cirrus_replication::{Executed, LeaderView, Node, Shard, Submitted};
 use tokio::time::Instant;
+use tonic::metadata::MetadataValue;
 
 use crate::node::ClusterNode;
 
@@ -226,6 +227,13 @@ impl ClusterNode {
         }
     }
 
+    /// Wraps a public request for another node of this cluster, marked so that it is not forwarded again.
+    pub fn forwarded<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = self.forwarder.request(message);
+        request.metadata_mut().insert(FORWARDED_METADATA, MetadataValue::from_static("1"));
+        request
+    }
+
     /// Sends a request to the shard's leader at `address`. Gives up if that node has been deposed and does not answer.
     async fn forward(
         &self,
@@ -302,7 +310,8 @@ impl ClusterNode {
             Some((term, node)) if term > own.term || !votes => {
                 LeaderView { term, leader: Some(node), ..LeaderView::default() }
             }
-            _ => LeaderView { is_overdue: own.is_overdue && votes, ..own },
+            _ if votes => own,
+            _ => LeaderView { is_overdue: own.leader.is_none() && self.replication.is_long_unclaimed(shard_id), ..own },
         }
     }
 

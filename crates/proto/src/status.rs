@@ -108,7 +108,7 @@ fn details_to_json(details: &NodeDetails) -> Value {
         "preserve_downgrade": details.preserve_downgrade,
         "disk_total_bytes": details.disk_total_bytes,
         "disk_free_bytes": details.disk_free_bytes,
-        "disk_full_in_seconds": details.disk_full_in_seconds,
+        "disk_full_in_seconds": (details.disk_full_in_seconds > 0).then_some(details.disk_full_in_seconds),
         "shared_settings": details.shared_settings,
         "not_ready": details.not_ready,
     })

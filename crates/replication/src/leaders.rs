@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use cirrus_proto::routing::SLOT_COUNT;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::node::Node;
 
@@ -15,6 +17,8 @@ pub(crate) struct Leaders {
     own: watch::Sender<Terms>,
     /// The last report of each node whose link works.
     reported: Mutex<BTreeMap<u64, (Node, Terms)>>,
+    /// When another node last claimed to lead each shard.
+    claimed: Mutex<BTreeMap<u32, Instant>>,
 }
 
 impl Leaders {
@@ -31,7 +35,13 @@ impl Leaders {
     }
 
     pub(crate) fn note(&self, node: &Node, terms: Terms) {
+        let now = Instant::now();
+        self.claimed.lock().extend(terms.range(..=u32::from(SLOT_COUNT)).map(|(shard_id, _)| (*shard_id, now)));
         self.reported.lock().insert(node.node_id, (node.clone(), terms));
+    }
+
+    pub(crate) fn last_claimed(&self, shard_id: u32) -> Option<Instant> {
+        self.claimed.lock().get(&shard_id).copied()
     }
 
     pub(crate) fn forget(&self, node_id: u64) {

@@ -208,7 +208,10 @@ impl Shard {
         bound: Duration,
         change: impl Future<Output = Result<T, Failure>>,
     ) -> Result<(), Failure> {
-        self.sleep().wake().await;
+        let change = async {
+            self.sleep().wake().await;
+            change.await
+        };
         match tokio::time::timeout(bound, change).await {
             Ok(changed) => changed.map(drop),
             Err(_) => Err(Failure::new(

@@ -10,7 +10,7 @@ use cirrus_machine::{Machine, threads};
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::LogOwner;
 use cirrus_proto::limits::CurrentLimits;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_storage::{SharedResources, StorageConfig};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -77,6 +77,7 @@ pub type MakeEvaluator = Arc<dyn Fn(u32) -> Box<dyn Evaluator> + Send + Sync>;
 /// All replicas that this node holds.
 pub struct Replication {
     config: ReplicationConfig,
+    opened: Instant,
     context: ShardContext,
     resources: SharedResources,
     groups: Arc<Groups>,
@@ -172,6 +173,7 @@ impl Replication {
             failed: Mutex::new(None),
             restarts: Mutex::new(HashMap::new()),
             beginning: Default::default(),
+            opened: Instant::now(),
             config,
         });
         Ok((replication, wanted_receiver))
@@ -264,6 +266,12 @@ impl Replication {
     /// Returns the highest term in which another node claims to lead the shard, and that node.
     pub fn reported_leader(&self, shard_id: u32) -> Option<(u64, Node)> {
         self.context.links.peers().leaders().of(shard_id)
+    }
+
+    /// Whether no other node has claimed to lead the shard for longer than an election takes. Version 0.1 makes no such claims.
+    pub fn is_long_unclaimed(&self, shard_id: u32) -> bool {
+        let since = self.context.links.peers().leaders().last_claimed(shard_id).unwrap_or(self.opened);
+        self.feature_level() >= feature_level::LAYOUT && since.elapsed() > self.config.timing.patience().silence_max
     }
 
     /// Returns how long the last ping to a running node took.

@@ -348,6 +348,8 @@ impl Shard {
     /// # Errors
     /// Like [`Shard::read_barrier`].
     pub async fn lease_barrier(&self, deadline: Instant) -> Result<(), Failure> {
+        // Only the group's own heartbeats renew the lease.
+        self.sleep.stay_awake();
         let confirmed = self.lease.confirm(self.id, &self.group, &self.applied);
         self.bounded_read(deadline, confirmed).await
     }

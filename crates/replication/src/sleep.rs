@@ -2,7 +2,7 @@
 //!
 //! | the leader is | when | it sends |
 //! | --- | --- | --- |
-//! | awake | after a write | the group's heartbeats |
+//! | awake | after a write or a lease read | the group's heartbeats |
 //! | idle | after [`Timing::idle_heartbeats`] without one | both kinds |
 //! | asleep | while all replicas confirm the shared heartbeat | only the shared heartbeat |
 //!
@@ -103,25 +103,28 @@ impl Sleep {
 
     /// Wakes a follower whose leader's process has ended.
     pub(crate) fn forget_leader(&self) {
+        self.state.lock().contact = None;
+        self.stay_awake();
+    }
+
+    /// Keeps the group's own heartbeats running, or starts them again.
+    pub(crate) fn stay_awake(&self) {
         let mut state = self.state.lock();
-        (state.mode, state.contact) = (Mode::Awake, None);
+        state.mode = Mode::Awake;
         self.set_asleep(&mut state, false);
     }
 
     /// Prepares a leader for a write. If the quorum does not answer, openraft will refuse the write.
     pub(crate) async fn wake(&self) {
-        let has_slept = {
-            let mut state = self.state.lock();
-            state.mode = Mode::Awake;
-            self.set_asleep(&mut state, false);
-            std::mem::take(&mut state.has_slept)
-        };
-        if has_slept {
+        self.stay_awake();
+        if self.state.lock().has_slept {
             metrics::counter!("cirrus_group_wakes_total").increment(1);
             let recent = LinearizerOption::new(Some(Duration::from_millis(self.timing.election_max_ms / 2)), true);
             if let Err(error) = Box::pin(self.group.get_read_linearizer(recent)).await {
                 tracing::debug!(%error, "a leader has woken without a quorum");
             }
+            let mut state = self.state.lock();
+            state.has_slept = state.is_asleep;
         }
     }
 

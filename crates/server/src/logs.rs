@@ -46,7 +46,7 @@ impl Logs {
     /// Starts a follower's stream. In the metrics, the request counts as answered once the stream is open.
     pub(crate) fn follow(&self, request: FollowLogsRequest) -> Result<Events, Failure> {
         let observation = self.rpc.begin();
-        let opened = self.open(request);
+        let opened = self.edge.node.check_speaks_for_cluster().and_then(|()| self.open(request));
         observation.answer(code_of(&opened));
         Ok(Box::pin(stream::unfold(Some(opened?), next)))
     }

@@ -10,6 +10,8 @@ use tonic_health::server::HealthReporter;
 
 /// How often the node's state is checked. Requests do not depend on this, since they notice changes themselves.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+/// The same for a node that is ready. Each check visits all shards.
+const READY_LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The services whose health is reported. "" stands for the whole node.
 const SERVICES: [&str; 5] = ["", "cirrus.v1.KeyValue", "cirrus.v1.Procedures", "cirrus.v1.Sql", "cirrus.v1.Cluster"];
@@ -47,11 +49,12 @@ impl State {
     }
 }
 
-/// Updates the state regularly, until the node stops.
-pub(crate) async fn follow(node: Arc<ClusterNode>, state: watch::Sender<State>) {
-    let mut interval = tokio::time::interval(LOOK_INTERVAL);
+/// Updates the state regularly, until the node stops. If the node is shut out of its cluster, ends all streams, so that their clients move.
+pub(crate) async fn follow(node: Arc<ClusterNode>, state: watch::Sender<State>, ends_streams: watch::Sender<bool>) {
     loop {
-        interval.tick().await;
+        if node.check_speaks_for_cluster().is_err() {
+            ends_streams.send_replace(true);
+        }
         let seen = match node.failed() {
             Some(fault) => State::Failed(fault),
             None => node.not_ready().map_or(State::Ready, State::NotReady),
@@ -59,7 +62,9 @@ pub(crate) async fn follow(node: Arc<ClusterNode>, state: watch::Sender<State>) 
         if *state.borrow() == State::Stopping {
             return;
         }
+        let pause = if seen == State::Ready { READY_LOOK_INTERVAL } else { LOOK_INTERVAL };
         advance(&state, seen);
+        tokio::time::sleep(pause).await;
     }
 }
 

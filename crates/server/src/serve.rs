@@ -106,7 +106,7 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Re
     let address = config.advertise.clone().unwrap_or_else(|| grpc_address.to_string());
     let told_http_address = advertised_http(&config, &address, http_address);
     let node = ClusterNode::start(node_config(&config, Machine::system(), address.clone(), told_http_address)).await?;
-    background.spawn(readiness::follow(Arc::clone(&node), stop.state.clone()));
+    background.spawn(readiness::follow(Arc::clone(&node), stop.state.clone(), stop.streams.clone()));
     let health = HealthReporter::new();
     background.spawn(readiness::report(stop.state.subscribe(), health.clone()));
 

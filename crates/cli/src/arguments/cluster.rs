@@ -33,7 +33,7 @@ pub(crate) enum ClusterCommand {
     Replace {
         /// The id of the node that goes.
         node: u64,
-        /// The id of the node that takes its place. It must have joined the cluster.
+        /// The id of the node that takes its place. It must have joined the cluster. Shards that it already holds go to other nodes.
         #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
         with: u64,
         #[command(flatten)]

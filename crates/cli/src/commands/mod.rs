@@ -46,7 +46,7 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::Dev(args) => on_one_thread(dev::run(args, global.output)),
         Command::Cluster(command) => on_one_thread(cluster::run(&global, command)),
         Command::Upgrade(command) => on_one_thread(upgrade::run(&global, command)),
-        Command::Status { watch } => on_one_thread(status::run(&global, watch)),
+        Command::Status { watch, check } => on_one_thread(status::run(&global, watch, check)),
         Command::Get(args) => on_one_thread(get::run(&global, args)),
         Command::Put(args) => on_one_thread(put::run(&global, args)),
         Command::Delete(args) => on_one_thread(delete::run(&global, args)),

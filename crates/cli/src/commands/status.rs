@@ -16,13 +16,14 @@ use crate::output::{self, size};
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[2J";
 
-pub(crate) async fn run(global: &Global, watch: bool) -> Outcome {
+pub(crate) async fn run(global: &Global, watch: bool, check: bool) -> Outcome {
     let client = global.client().await?;
     loop {
         let answer = ask(global, &client).await;
         if watch && global.output == Format::Table {
             output::bytes(if io::stdout().is_terminal() { CLEAR_SCREEN } else { b"\n" }, false)?;
         }
+        let is_well = answer.as_ref().is_ok_and(|status| status.warnings.is_empty() && status.not_ready.is_empty());
         match (answer, global.output) {
             (Ok(status), Format::Json) => output::json(&to_json(&status))?,
             (Ok(status), Format::Table) => print(&status)?,
@@ -30,7 +31,7 @@ pub(crate) async fn run(global: &Global, watch: bool) -> Outcome {
             (Err(error), _) => return Err(error.into()),
         }
         if !watch {
-            return Ok(ExitCode::SUCCESS);
+            return Ok(if check && !is_well { ExitCode::FAILURE } else { ExitCode::SUCCESS });
         }
         tokio::time::sleep(WATCH_INTERVAL).await;
     }

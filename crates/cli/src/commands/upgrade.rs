@@ -24,9 +24,14 @@ pub(crate) async fn run(global: &Global, command: UpgradeCommand) -> Outcome {
     let client = global.client().await?;
     let (object, text, code) = match command {
         UpgradeCommand::Check => {
-            let problems = Nodes::ask(&client).await?.problems();
+            let nodes = Nodes::ask(&client).await?;
+            let problems = nodes.problems();
+            let way_back = match nodes.feature_level() < feature_level::MAX {
+                true => " Add --preserve-downgrade, or the old version cannot return once the last node is upgraded.",
+                false => "",
+            };
             let (text, code) = match problems.is_empty() {
-                true => (format!("You can restart one node with version {VERSION} now."), ExitCode::SUCCESS),
+                true => (format!("You can restart one node with version {VERSION} now.{way_back}"), ExitCode::SUCCESS),
                 false => (format!("Do not restart a node now:\n- {}", problems.join("\n- ")), ExitCode::FAILURE),
             };
             (json!({ "version": VERSION, "problems": problems }), text, code)
@@ -117,7 +122,9 @@ impl Nodes {
     /// Names the next node that keeps the feature level from rising.
     fn missing_upgrade(&self) -> Option<String> {
         let lacking = |(node, _): &(NodeStatus, _)| match &node.details {
-            None => Some((0, format!("Node {} does not answer: start it.", node.node_id))),
+            None => {
+                Some((0, format!("Node {} does not answer: start it, or an empty node with its id.", node.node_id)))
+            }
             Some(details) if details.feature_level_max < feature_level::MAX => Some((
                 1,
                 format!("Run `cirrus upgrade check`, and restart node {} with version {VERSION}.", node.node_id),

@@ -31,7 +31,11 @@ impl Draft {
         }
         self.check_member("node_id", node_id)?;
         if replacement_node_id != 0 {
-            self.check_member("replacement_node_id", replacement_node_id)?;
+            let with_remedy = |failure: Failure| Failure {
+                message: format!("{}. Add it first: `cirrus cluster add`", failure.message),
+                ..failure
+            };
+            self.check_member("replacement_node_id", replacement_node_id).map_err(with_remedy)?;
             if replacement_node_id == node_id
                 || !self.is_active(replacement_node_id)
                 || !self.works(replacement_node_id)

@@ -121,7 +121,11 @@ impl Draft {
                 events.push(format!("node {node_id} has joined"));
                 NodeLayout { state: NodeState::Active.into(), ..NodeLayout::default() }
             });
-            if let Some(zone) = facts.zone.as_ref().filter(|zone| check_zone(zone).is_ok()) {
+            if let Some(zone) = facts.zone.as_ref().filter(|zone| **zone != node.zone && check_zone(zone).is_ok()) {
+                events.push(match zone.is_empty() {
+                    true => format!("node {node_id} no longer has a zone"),
+                    false => format!("node {node_id} is in zone {zone}"),
+                });
                 node.zone.clone_from(zone);
             }
             layout.expected_nodes.remove(node_id);

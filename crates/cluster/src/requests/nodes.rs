@@ -143,6 +143,7 @@ fn check_address(address: &str) -> Result<(), String> {
         !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:[]".contains(&byte))
     };
     match address.rsplit_once(':') {
+        Some(("0.0.0.0" | "[::]", _)) => Err(format!("other nodes cannot reach {address}: name the machine")),
         Some((host, port)) if is_host(host) && port.parse::<std::num::NonZeroU16>().is_ok() => Ok(()),
         _ => Err(format!("{address:?} does not have the form host:port")),
     }

@@ -1,11 +1,12 @@
 //! Operators' requests to read and change the cluster's settings.
 
 use cirrus_proto::internal::v1::StoredLayout;
+use cirrus_proto::settings::REPLICATION_FACTOR;
 use cirrus_proto::v1::change_settings_request::Change;
 use cirrus_proto::v1::{
     ChangeSettingsRequest, ChangeSettingsResponse, ClusterSettings, GetSettingsRequest, GetSettingsResponse, Setting,
 };
-use cirrus_proto::{Failure, settings};
+use cirrus_proto::{Failure, Reason, settings};
 use tokio::time::Instant;
 
 use crate::node::ClusterNode;
@@ -72,6 +73,12 @@ fn apply(draft: &mut Draft, change: &Change, now_ms: u64) -> Result<ClusterSetti
     };
     if values == current.values {
         return Ok(current);
+    }
+    let nodes = draft.layout.nodes.values().filter(|node| !node.state().is_leaving()).count() as u64;
+    let factor = values.get(REPLICATION_FACTOR.name).copied().unwrap_or(0);
+    if factor > nodes.max(draft.layout.setting(&REPLICATION_FACTOR)) {
+        let text = format!("{factor} replicas need {factor} nodes, and the cluster has {nodes}: `cirrus cluster add`");
+        return Err(Failure::new(Reason::ChangeRefused, text));
     }
     let next = ClusterSettings { version: current.version.saturating_add(1), changed_at_ms: now_ms, values };
     draft.events.push(format!("settings, version {}: {event}", next.version));

@@ -105,6 +105,8 @@ impl ClusterNode {
                 disk_total_bytes: trends.disk_total_bytes,
                 disk_free_bytes: trends.disk_free_bytes(),
                 disk_reserve_bytes: self.replication.disk_reserve_bytes(),
+                would_found_alone: (self.config.closed || self.config.expected_nodes == 1)
+                    && self.config.join.iter().all(|address| *address == self.config.address),
                 disk_full_in_seconds: trends.disk_full_in_seconds().unwrap_or(0),
                 shared_settings: self.config.shared_settings.iter().map(in_force).collect(),
                 not_ready: status.not_ready.clone(),

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use cirrus_proto::feature_level;
 use cirrus_proto::internal::v1::StoredLayout;
-use cirrus_proto::settings::{self, REPLICATION_FACTOR};
+use cirrus_proto::settings::{self, REPLACE_AFTER_SECONDS, REPLICATION_FACTOR};
 use cirrus_proto::v1::{NodeState, NodeStatus, ShardStatus, StatusResponse};
 
 use crate::planning::named_shards;
@@ -19,7 +20,11 @@ const DISK_FULL_IN_SECONDS_MIN: u64 = 24 * 60 * 60;
 pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
     let mut warnings = of_shards(status, layout);
     for node in &status.nodes {
-        warnings.extend([of_presence(node, status), of_disk(node), of_clock(node, status)].into_iter().flatten());
+        warnings.extend(
+            [of_presence(node, status, layout), of_disk(node), of_clock(node, status), of_flags(node, status)]
+                .into_iter()
+                .flatten(),
+        );
     }
     warnings.extend(of_settings(status));
     if layout.paused {
@@ -46,7 +51,7 @@ fn of_shards(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
     };
     let mut warnings = Vec::new();
     if let Some(shards) = those(&|shard| shard.leader_node_id == 0) {
-        warnings.push(format!("there is no leader for {shards}: start the nodes that are down"));
+        warnings.push(format!("there is no leader for {shards}: if nodes are down, start them"));
     }
     let is_up = |id: &u64| status.node(*id).is_some_and(|node| node.reachable && !node.disk_failed);
     if let Some(shards) = those(&|shard| !shard.lost_voters.is_empty() || !shard.voters.iter().all(is_up)) {
@@ -67,16 +72,24 @@ fn of_shards(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
     warnings
 }
 
-fn of_presence(node: &NodeStatus, status: &StatusResponse) -> Option<String> {
+fn of_presence(node: &NodeStatus, status: &StatusResponse, layout: &StoredLayout) -> Option<String> {
+    let usable = status.nodes.iter().filter(|node| node.reachable && node.state() == NodeState::Active).count() as u64;
     let id = node.node_id;
     Some(match &node.details {
         _ if !node.refusal.is_empty() => {
             format!("node {id} refuses node {}: {}", status.answering_node_id, node.refusal)
         }
+        None if status.feature_level < feature_level::LAYOUT => format!(
+            "node {id} does not answer: start it. If it is gone, start an empty node with --node-id {id} and --join"
+        ),
         None if node.state() == NodeState::Drained => return None,
         None if node.state().is_leaving() => {
             format!("node {id} is leaving, and does not answer: `cirrus cluster plan`")
         }
+        None if node.state() == NodeState::Active && usable >= layout.setting(&REPLICATION_FACTOR) => format!(
+            "node {id} does not answer: start it. Other nodes get its replicas after {} s, or now with `cirrus cluster drain {id}`",
+            layout.setting(&REPLACE_AFTER_SECONDS)
+        ),
         None if node.replicas == 0 => format!("node {id} does not answer: start it, or `cirrus cluster remove {id}`"),
         None => {
             format!("node {id} does not answer: start it, or add a node and `cirrus cluster replace {id} --with NEW`")
@@ -90,6 +103,17 @@ fn of_presence(node: &NodeStatus, status: &StatusResponse) -> Option<String> {
         }
         Some(_) => return None,
     })
+}
+
+fn of_flags(node: &NodeStatus, status: &StatusResponse) -> Option<String> {
+    let id = node.node_id;
+    if node.details.as_ref()?.would_found_alone && status.nodes.len() > 1 {
+        return Some(format!(
+            "node {id} would create a second cluster if it lost its disk: restart it with --join instead of --expect 1"
+        ));
+    }
+    (node.zone.is_empty() && status.nodes.iter().any(|other| !other.zone.is_empty()))
+        .then(|| format!("node {id} has no zone, although others have: restart it with --zone"))
 }
 
 fn of_disk(node: &NodeStatus) -> Option<String> {

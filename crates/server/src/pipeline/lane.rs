@@ -44,6 +44,8 @@ pub(super) struct Lane<T> {
     leader: Option<Arc<str>>,
     reads: usize,
     commands: usize,
+    /// The number of requests that another node has not answered yet.
+    relayed: usize,
     waiting: VecDeque<(Access, T)>,
     /// Whether the lane waits before it tries again to find a leader.
     paused: bool,
@@ -60,6 +62,7 @@ impl<T> Default for Lane<T> {
             leader: None,
             reads: 0,
             commands: 0,
+            relayed: 0,
             waiting: VecDeque::new(),
             paused: false,
             refused: Vec::new(),
@@ -101,7 +104,10 @@ impl<T> Lane<T> {
         match place {
             Some(Place::Beside) => self.reads += 1,
             Some(Place::Executor) => self.commands += 1,
-            None => return self.leader.clone().map(|leader| Step::Relay(leader, request)),
+            None => {
+                self.relayed += 1;
+                return self.leader.clone().map(|leader| Step::Relay(leader, request));
+            }
         }
         place.map(|place| Step::Run(place, request))
     }
@@ -133,10 +139,13 @@ impl<T> Lane<T> {
         Ok(())
     }
 
-    /// Forgets the leader, after it refused a request or could not be reached. The next request goes to this node, which knows the current
-    /// leader.
-    pub(super) fn forget_leader(&mut self) {
-        self.leader = None;
+    /// Records the end of a relayed request. Forgets the leader if it has failed, or if the lane has run empty, since the leader may be
+    /// another by the next request. That request goes to this node, which knows the current leader.
+    pub(super) fn relay_ended(&mut self, leader_failed: bool) {
+        self.relayed -= 1;
+        if leader_failed || self.relayed == 0 {
+            self.leader = None;
+        }
     }
 
     /// Ends a pause.
@@ -232,13 +241,18 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_refuses_is_forgotten() {
-        let mut lane = lane(&[(Write, 1)]);
-        assert_eq!(steps(&mut lane).len(), 1);
-        assert_eq!(lane.refused(Executor, 1, Write, 1, Some("b".into())), Ok(()));
-        assert_eq!(steps(&mut lane), [Relay("b".into(), 1)]);
-        lane.forget_leader();
-        lane.arrive(Write, 2);
-        assert_eq!(steps(&mut lane), [Run(Executor, 2)]);
+    fn a_leader_is_forgotten_if_it_refuses_or_the_lane_runs_empty() {
+        for (ends, next) in
+            [(&[true][..], Run(Executor, 3)), (&[false, false], Run(Executor, 3)), (&[false], Relay("b".into(), 3))]
+        {
+            let mut lane = lane(&[(Write, 1)]);
+            assert_eq!(steps(&mut lane).len(), 1);
+            assert_eq!(lane.refused(Executor, 1, Write, 1, Some("b".into())), Ok(()));
+            lane.arrive(Write, 2);
+            assert_eq!(steps(&mut lane), [Relay("b".into(), 1), Relay("b".into(), 2)]);
+            ends.iter().for_each(|failed| lane.relay_ended(*failed));
+            lane.arrive(Write, 3);
+            assert_eq!(steps(&mut lane), [next]);
+        }
     }
 }

@@ -16,14 +16,13 @@ use std::sync::Arc;
 use cirrus_proto::internal::v1::{Command, query, query_result, reply};
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{GetRequest, PipelineRequest, PipelineResponse};
-use cirrus_proto::{FORWARDED_METADATA, Failure, Reason};
+use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Submitted;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 use tracing::Instrument as _;
 
@@ -87,6 +86,7 @@ impl Pipelines {
 
     /// Opens a pipeline for a stream of requests.
     pub(crate) fn open(self: &Arc<Self>, request: Request<Streaming<PipelineRequest>>) -> Result<Pipeline, Failure> {
+        self.edge.node.check_speaks_for_cluster()?;
         let admitted = self.admission.admit()?;
         let forwarded = is_forwarded(request.metadata());
         let edge = Arc::clone(&self.edge);
@@ -136,9 +136,8 @@ impl Shards for Routes {
 
     fn open(&self, leader: &str, requests: mpsc::UnboundedReceiver<PipelineRequest>) -> Opening {
         let channel = self.pipelines.peers.channel(leader);
+        let request = self.pipelines.edge.node.forwarded(UnboundedReceiverStream::new(requests));
         Box::pin(async move {
-            let mut request = Request::new(UnboundedReceiverStream::new(requests));
-            request.metadata_mut().insert(FORWARDED_METADATA, MetadataValue::from_static("1"));
             let answers: Answers = key_value_client(channel?).pipeline(request).await?.into_inner().boxed();
             Ok(answers)
         })

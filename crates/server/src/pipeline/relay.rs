@@ -100,6 +100,8 @@ pub(super) fn failure_of_broken(status: &Status, is_read: bool) -> Failure {
         return failure;
     }
     let message = format!("the connection to the shard's leader broke: {}", status.message());
-    let reason = if is_read { Reason::NoLeader } else { Reason::OutcomeUnknown };
+    let was_turned_away = Failure::from_status(status)
+        .is_some_and(|failure| matches!(failure.reason, Reason::WrongCluster | Reason::NotReady));
+    let reason = if is_read || was_turned_away { Reason::NoLeader } else { Reason::OutcomeUnknown };
     Failure::new(reason, message)
 }

@@ -369,14 +369,12 @@ where
         for event in events {
             match event {
                 Event::Answered(pending, response) => {
-                    if is_refusal(&response) {
-                        self.lane(pending.shard_id).forget_leader();
-                    }
+                    self.lane(pending.shard_id).relay_ended(is_refusal(&response));
                     self.answer(pending, response);
                 }
                 Event::Broken(unanswered, status) => {
                     for pending in unanswered {
-                        self.lane(pending.shard_id).forget_leader();
+                        self.lane(pending.shard_id).relay_ended(true);
                         let failure = failure_of_broken(&status, pending.access == Some(Access::Read));
                         self.answer(pending, response_of_failure(failure));
                     }
@@ -449,5 +447,6 @@ fn leader_of(failure: &Failure) -> Option<Arc<str>> {
 }
 
 fn is_refusal(response: &Response) -> bool {
-    matches!(response, Response::Failure(failure) if failure.reason == Reason::NotLeader.as_str())
+    let refusals = [Reason::NotLeader, Reason::NoLeader, Reason::ShuttingDown].map(Reason::as_str);
+    matches!(response, Response::Failure(failure) if refusals.contains(&failure.reason.as_str()))
 }

@@ -8,13 +8,12 @@ use std::time::Duration;
 use cirrus_cluster::Route;
 use cirrus_proto::v1::sql_client::SqlClient;
 use cirrus_proto::v1::{ReadConsistency, SqlDatabase};
-use cirrus_proto::{FORWARDED_METADATA, Failure, Reason};
+use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -200,20 +199,14 @@ impl Outflows {
             }
             Route::Leader(address) => {
                 let leader = SqlClient::new(self.peers.channel(&address)?);
-                let relayed = R::ask(leader, forwarded(request, deadline)).await;
+                let mut forwarded = edge.node.forwarded(request);
+                forwarded.set_timeout(deadline.saturating_duration_since(Instant::now()));
+                let relayed = R::ask(leader, forwarded).await;
                 tokio::spawn(outflow.relay(relayed.map_err(|status| broken(R::WHAT, &status))?.into_inner()));
             }
         }
         Ok(stream)
     }
-}
-
-/// Returns the request for the shard's leader, marked so that the leader does not forward it again.
-fn forwarded<T>(request: T, deadline: Instant) -> Request<T> {
-    let mut forwarded = Request::new(request);
-    forwarded.metadata_mut().insert(FORWARDED_METADATA, MetadataValue::from_static("1"));
-    forwarded.set_timeout(deadline.saturating_duration_since(Instant::now()));
-    forwarded
 }
 
 /// Returns the failure for a broken stream. A read changes nothing, so the client may start again.

@@ -249,8 +249,10 @@ fn options(config: &StorageConfig, resources: &RocksDbResources) -> Options {
 }
 
 fn column_families(config: &StorageConfig, resources: &RocksDbResources) -> Vec<ColumnFamilyDescriptor> {
+    // The default table stays empty. Without these options, it would get a block cache of its own.
     NAMES
         .iter()
+        .chain(&[rocksdb::DEFAULT_COLUMN_FAMILY_NAME])
         .map(|name| {
             let mut options = options(config, resources);
             // Filters only speed up lookups of single keys. The expiry table is only scanned, and the other tables without a filter are

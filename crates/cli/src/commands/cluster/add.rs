@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use cirrus_client::v1::{AddNodeRequest, AddNodeResponse, NodeState};
 
 use super::plan::Change;
-use crate::arguments::{AddArgs, Global};
+use crate::arguments::{AddArgs, Format, Global};
 use crate::commands::Outcome;
+use crate::output;
 
 /// The distance between a node's default ports for gRPC and HTTP.
 const HTTP_PORT_OFFSET: u16 = 80;
@@ -16,6 +17,9 @@ pub(super) async fn run(global: &Global, AddArgs { address, zone, options }: Add
     let request = AddNodeRequest { address, zone: zone.unwrap_or_default(), dry_run: options.dry_run };
     let added = client.add_node(request.clone()).await?;
     let has_joined = added.join.contains(&request.address);
+    if has_joined && global.output == Format::Table {
+        output::line(format!("Node {} already runs at {}.", added.node_id, request.address))?;
+    }
     let command = (!has_joined).then(|| command_line(&request, &added));
     let change =
         Change { node_id: added.node_id, goal: Some(NodeState::Active), plan: added.plan.unwrap_or_default(), command };

@@ -57,6 +57,9 @@ impl Change {
             print(&self.plan)?;
         }
         if !options.dry_run && !options.no_wait {
+            if global.output == Format::Table && self.command.is_some() {
+                output::line(format!("Waiting for node {node_id} to start."))?;
+            }
             wait(global, client, |plan| self.pending(plan)).await?;
         }
         if global.output == Format::Table {

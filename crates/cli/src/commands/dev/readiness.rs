@@ -39,11 +39,18 @@ async fn look(nodes: &[NodePlan]) -> Result<u32, String> {
         ..ClientConfig::new(nodes.iter().map(|node| node.address.clone()))
     };
     let client = Client::connect(config).await.map_err(|_| "no node answers yet".to_owned())?;
-    let mut shards = 0;
+    let mut members = Vec::new();
     for node in nodes {
-        let status = client.status_of(&node.address).await;
-        let status = status.map_err(|_| format!("node {} does not answer yet", node.node_id))?;
-        shards = missing(&status, nodes.len()).map_err(|missing| format!("node {}: {missing}", node.node_id))?;
+        match client.status_of(&node.address).await {
+            Ok(status) => members.push(status),
+            Err(error) if error.message.contains("was removed from the cluster") => {}
+            Err(_) => return Err(format!("node {} does not answer yet", node.node_id)),
+        }
+    }
+    let mut shards = 0;
+    for status in &members {
+        shards = missing(status, members.len())
+            .map_err(|missing| format!("node {}: {missing}", status.answering_node_id))?;
     }
     Ok(shards)
 }
