@@ -1,6 +1,7 @@
 //! Nodes come and go while clients work, and no request fails.
 
 use anyhow::{Context as _, Result, ensure};
+use cirrus_proto::internal::v1::{self as pb, command, execute_request, node_client};
 use cirrus_proto::v1::ReadConsistency;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::loose_node::LooseNode;
@@ -153,5 +154,20 @@ async fn the_printed_command_line_starts_a_node_that_gets_its_zones_share() -> T
         Ok(())
     })
     .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nobody_removes_a_node_past_the_planner() -> TestResult {
+    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, ..ClusterOptions::default() }).await?;
+    let mut node = node_client::NodeClient::connect(format!("http://{}", cluster.endpoint(1)?)).await?;
+    let mut refusals = Vec::new();
+    for version in 0..10 {
+        let layout = Some(pb::StoredLayout { version, removed_node_ids: vec![1], ..Default::default() });
+        let kind = Some(command::Kind::ChangeLayout(pb::ChangeLayout { layout, ..Default::default() }));
+        let kind = Some(execute_request::Kind::Command(pb::Command { kind }));
+        refusals.push(node.execute(pb::ExecuteRequest { shard_id: 0, kind }).await.err().context("accepted")?);
+    }
+    assert!(refusals.iter().any(|refusal| refusal.message().contains("only the catalog's leader")), "{refusals:?}");
     Ok(())
 }

@@ -63,19 +63,39 @@ impl ClusterNode {
     pub(crate) async fn raise_feature_level(&self, deadline: Instant) -> Result<(), Failure> {
         let events = vec![format!("the feature level has risen to {}", feature_level::MAX)];
         let layout = Some((*self.layout()).clone());
-        self.submit_change(ChangeLayout { layout, events, feature_level: feature_level::MAX }, deadline).await
+        self.submit_change(ChangeLayout { layout, events, feature_level: feature_level::MAX }, deadline, true).await
     }
 
-    pub(crate) async fn store_layout(&self, draft: &Draft, deadline: Instant) -> Result<(), Failure> {
+    pub(crate) async fn store_layout(
+        &self,
+        draft: &Draft,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> Result<(), Failure> {
         let change =
             ChangeLayout { layout: Some(draft.layout.clone()), events: draft.events.clone(), feature_level: 0 };
-        self.submit_change(change, deadline).await
+        self.submit_change(change, deadline, may_forward).await
     }
 
-    async fn submit_change(&self, change: ChangeLayout, deadline: Instant) -> Result<(), Failure> {
+    async fn submit_change(&self, change: ChangeLayout, deadline: Instant, may_forward: bool) -> Result<(), Failure> {
         let events = change.events.clone();
-        self.command(CATALOG_SHARD, Command { kind: Some(Kind::ChangeLayout(change)) }, deadline, true).await?;
+        self.command(CATALOG_SHARD, Command { kind: Some(Kind::ChangeLayout(change)) }, deadline, may_forward).await?;
         events.iter().for_each(|event| tracing::info!("{event}"));
+        Ok(())
+    }
+
+    /// Checks a change that another node has sent. Only the planner on the catalog's leader may move replicas and complete removals, since
+    /// it acts on what the shards' leaders have reported to it.
+    pub(crate) fn check_forwarded_change(&self, change: &ChangeLayout) -> Result<(), Failure> {
+        let shard = self.replication.shard(CATALOG_SHARD).filter(|shard| shard.leads());
+        let before = catalog::layout(&shard.ok_or_else(|| self.elsewhere(CATALOG_SHARD))?.view())?;
+        let after = change.layout.as_ref().ok_or_else(|| Failure::invalid_field("layout", "is missing"))?;
+        if after.version != before.version {
+            return Err(Failure::new(Reason::NotReady, "another change to the cluster came first"));
+        }
+        if after.shards != before.shards || after.removed_node_ids != before.removed_node_ids {
+            return Err(Failure::invalid_field("layout", "only the catalog's leader moves replicas and removes nodes"));
+        }
         Ok(())
     }
 
@@ -106,7 +126,8 @@ impl ClusterNode {
                     "this needs feature level 2, and the cluster is still at level 1: see `cirrus upgrade status`";
                 return Err(Failure::new(Reason::ChangeRefused, text));
             }
-            let (mut draft, change) = (Draft::new((*self.layout()).clone(), survey.observed()), change.clone());
+            let before = self.layout();
+            let (mut draft, change) = (Draft::new((*before).clone(), survey.observed()), change.clone());
             // A forecast for many shards takes too long for the runtime's thread, so it gets another one.
             let turn = self.forecasting.clone().lock_owned().await;
             let changing = threads::spawn_blocking(move || {
@@ -115,7 +136,11 @@ impl ClusterNode {
             });
             let result = match changing.await.map_err(Failure::internal)? {
                 // Store even a layout that has not changed. Only the catalog's leader can confirm that it is the current one.
-                Ok((answer, draft)) if !dry_run => self.store_layout(&draft, deadline).await.map(|()| answer),
+                Ok((answer, mut draft)) if !dry_run => {
+                    // In a new cluster, leave it to the planner to enter the shards.
+                    draft.layout.shards.clone_from(&before.shards);
+                    self.store_layout(&draft, deadline, true).await.map(|()| answer)
+                }
                 other => other.map(|(answer, _)| answer),
             };
             let may_pass =

@@ -12,7 +12,7 @@ use crate::node::ClusterNode;
 use crate::planning::{Departure, Draft, NodeFacts, check_zone};
 use crate::upkeep::bootstrap::ADDRESS_BYTES_MAX;
 
-/// Maximum number of ids that are reserved for nodes which have not joined. Beyond it, the oldest reservation is dropped.
+/// Maximum number of ids that are reserved for nodes which have not joined. Beyond it, a further node takes over the highest one.
 const EXPECTED_NODES_MAX: usize = 64;
 
 impl ClusterNode {
@@ -119,16 +119,19 @@ fn reserve_id(draft: &mut Draft, address: &str) -> Result<u64, Failure> {
     if let Some((node_id, _)) = layout.expected_nodes.iter().find(|(_, expected)| *expected == address) {
         return Ok(*node_id);
     }
-    let highest = layout.nodes.keys().chain(&layout.removed_node_ids).chain(layout.expected_nodes.keys()).max();
-    let node_id = highest.unwrap_or(&0).checked_add(1).ok_or_else(|| {
-        Failure::new(
-            Reason::ChangeRefused,
-            "the highest possible id is taken: start the node with an unused id and --join",
-        )
-    })?;
     if layout.expected_nodes.len() >= EXPECTED_NODES_MAX {
-        layout.expected_nodes.pop_first();
+        layout.expected_nodes.pop_last();
     }
+    let highest = layout.nodes.keys().chain(&layout.removed_node_ids).max();
+    let node_id = (*highest.unwrap_or(&0)..=u64::MAX)
+        .skip(1)
+        .find(|id| !layout.expected_nodes.contains_key(id))
+        .ok_or_else(|| {
+            Failure::new(
+                Reason::ChangeRefused,
+                "the highest possible id is taken: start the node with an unused id and --join",
+            )
+        })?;
     layout.expected_nodes.insert(node_id, address.to_owned());
     draft.events.push(format!("node {node_id} is expected at {address}"));
     Ok(node_id)

@@ -394,6 +394,7 @@ impl ClusterNode {
                 self.check_registration(&greeted(request.node.clone())?).await?;
                 true
             }
+            Some(Kind::ChangeLayout(change)) => self.check_forwarded_change(change).map(|()| true)?,
             Some(Kind::RequireCatalog(_)) => return Ok(()),
             Some(Kind::CreateCluster(_) | Kind::SweepExpired(_)) => {
                 return Err(Failure::invalid_field("command", "is proposed by a shard's own leader only"));
@@ -401,7 +402,6 @@ impl ClusterNode {
             Some(
                 Kind::UploadLibrary(_)
                 | Kind::DeleteLibrary(_)
-                | Kind::ChangeLayout(_)
                 | Kind::ActivateLibrary(_)
                 | Kind::RollbackLibrary(_)
                 | Kind::SetLibraryLimits(_)

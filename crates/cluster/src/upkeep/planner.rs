@@ -73,7 +73,7 @@ async fn plan(node: &ClusterNode, silent_since: &mut BTreeMap<u64, Instant>) -> 
     let mut draft = Draft::new((*before).clone(), observed);
     draft.advance();
     if draft.layout != *before {
-        node.store_layout(&draft, Instant::now() + COMMAND_BOUND).await?;
+        node.store_layout(&draft, Instant::now() + COMMAND_BOUND, false).await?;
     }
     Ok(draft.running().next().is_some())
 }

@@ -109,6 +109,9 @@ fn check(layout: &StoredLayout, before: &StoredLayout, catalog: &dyn Reads) -> R
     if let Some(node_id) = removed.iter().find(|id| !is_vacated(id)) {
         return invalid(format!("node {node_id} was not drained before its removal"));
     }
+    if !before.nodes.is_empty() && layout.nodes.values().all(|node| node.state().is_leaving()) {
+        return invalid("at least one node must stay".to_owned());
+    }
     for node_id in layout.nodes.keys() {
         if catalog.get(&node_key(*node_id))?.is_none() {
             return invalid(format!("node {node_id} is not in the cluster"));

@@ -8,7 +8,7 @@
 //! - a write waits until earlier reads have been answered.
 //!
 //! If another node leads the shard, the lane switches to that node once no request is running here. From then on, that node preserves the
-//! order. If no node leads, the lane pauses.
+//! order. If no node leads, or that node refuses a request, the lane pauses, and then begins again here.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,6 +35,8 @@ pub(super) enum Step<T> {
     Run(Place, T),
     /// Send the request to the leader at this address.
     Relay(Arc<str>, T),
+    /// Fail a refused request, since a later one may have taken effect, and sending it again would reverse their order.
+    Overtaken(T),
 }
 
 /// The state of one shard's requests on one pipeline. Requests are numbered in the order in which they were sent.
@@ -52,7 +54,7 @@ pub(super) struct Lane<T> {
     /// Requests that were refused because this node does not lead the shard. They are sent again before all others, in their original
     /// order.
     refused: Vec<(u64, Access, T)>,
-    /// The number of the last request that was answered here.
+    /// The number of the last request that was answered.
     answered: Option<u64>,
 }
 
@@ -84,8 +86,11 @@ impl<T> Lane<T> {
         }
         let idle = self.reads + self.commands == 0;
         if !self.refused.is_empty() {
-            if !idle {
+            if !idle || self.relayed > 0 {
                 return None;
+            }
+            if let Some(overtaken) = self.refused.iter().position(|(number, ..)| Some(*number) < self.answered) {
+                return Some(Step::Overtaken(self.refused.swap_remove(overtaken).2));
             }
             self.refused.sort_by_key(|(number, ..)| *number);
             for (_, access, request) in self.refused.drain(..).rev() {
@@ -139,13 +144,21 @@ impl<T> Lane<T> {
         Ok(())
     }
 
-    /// Records the end of a relayed request. Forgets the leader if it has failed, or if the lane has run empty, since the leader may be
-    /// another by the next request. That request goes to this node, which knows the current leader.
-    pub(super) fn relay_ended(&mut self, leader_failed: bool) {
+    /// Records that a relayed request has been answered. Forgets the leader once the lane has run empty, since the leader may be another by
+    /// the next request. That request goes to this node, which knows the current leader.
+    pub(super) fn relay_answered(&mut self, number: u64) {
+        self.answered = self.answered.max(Some(number));
         self.relayed -= 1;
-        if leader_failed || self.relayed == 0 {
+        if self.relayed == 0 {
             self.leader = None;
         }
+    }
+
+    /// Handles a relayed request that the other node refused without effect. The lane pauses.
+    pub(super) fn relay_refused(&mut self, number: u64, access: Access, request: T) {
+        self.relayed -= 1;
+        (self.leader, self.paused) = (None, true);
+        self.refused.push((number, access, request));
     }
 
     /// Ends a pause.
@@ -240,19 +253,41 @@ mod tests {
         assert_eq!(steps(&mut lane), [Run(Executor, 1), Run(Executor, 2), Run(Executor, 3)]);
     }
 
+    /// Returns a lane that has relayed the writes 1 and 2.
+    fn relaying() -> Lane<u64> {
+        let mut lane = lane(&[(Write, 1)]);
+        assert_eq!(steps(&mut lane).len(), 1);
+        assert_eq!(lane.refused(Executor, 1, Write, 1, Some("b".into())), Ok(()));
+        lane.arrive(Write, 2);
+        assert_eq!(steps(&mut lane), [Relay("b".into(), 1), Relay("b".into(), 2)]);
+        lane
+    }
+
     #[test]
-    fn a_leader_is_forgotten_if_it_refuses_or_the_lane_runs_empty() {
-        for (ends, next) in
-            [(&[true][..], Run(Executor, 3)), (&[false, false], Run(Executor, 3)), (&[false], Relay("b".into(), 3))]
-        {
-            let mut lane = lane(&[(Write, 1)]);
-            assert_eq!(steps(&mut lane).len(), 1);
-            assert_eq!(lane.refused(Executor, 1, Write, 1, Some("b".into())), Ok(()));
-            lane.arrive(Write, 2);
-            assert_eq!(steps(&mut lane), [Relay("b".into(), 1), Relay("b".into(), 2)]);
-            ends.iter().for_each(|failed| lane.relay_ended(*failed));
+    fn a_leader_is_forgotten_once_the_lane_runs_empty() {
+        let mut lane = relaying();
+        lane.relay_answered(1);
+        lane.relay_answered(2);
+        lane.arrive(Write, 3);
+        assert_eq!(steps(&mut lane), [Run(Executor, 3)]);
+    }
+
+    #[test]
+    fn what_a_deposed_leader_refuses_is_sent_again_unless_it_was_overtaken() {
+        for is_overtaken in [false, true] {
+            let mut lane = relaying();
+            lane.relay_refused(1, Write, 1);
             lane.arrive(Write, 3);
-            assert_eq!(steps(&mut lane), [next]);
+            lane.resume();
+            assert_eq!(steps(&mut lane), [], "2 is under way");
+            if is_overtaken {
+                lane.relay_answered(2);
+                assert_eq!(steps(&mut lane), [Step::Overtaken(1), Run(Executor, 3)]);
+            } else {
+                lane.relay_refused(2, Write, 2);
+                lane.resume();
+                assert_eq!(steps(&mut lane), [1, 2, 3].map(|number| Run(Executor, number)));
+            }
         }
     }
 }

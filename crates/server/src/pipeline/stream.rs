@@ -110,7 +110,7 @@ pub(super) struct Answering<I, S, R, F> {
     running: FuturesUnordered<F>,
     /// The lanes by shard id. A list is sufficient, since the ids are small and dense.
     lanes: Vec<Lane<(Pending, Operation)>>,
-    relays: HashMap<Arc<str>, Relay<Pending>>,
+    relays: HashMap<Arc<str>, Relay<(Pending, Operation)>>,
     /// The shards whose lanes are paused until `pause` ends.
     paused: Vec<u32>,
     pause: Option<Pin<Box<Sleep>>>,
@@ -239,6 +239,10 @@ where
             match step {
                 Step::Run(place, (pending, operation)) => self.run(Some(place), pending, operation),
                 Step::Relay(leader, (pending, operation)) => self.relay(leader, pending, operation),
+                Step::Overtaken((pending, _)) => {
+                    let text = format!("the leader of shard {shard_id} changed, and a later request came first");
+                    self.answer(pending, response_of_failure(Failure::new(Reason::NotLeader, text)));
+                }
             }
         }
     }
@@ -252,8 +256,8 @@ where
         let shards = &self.shards;
         let relay =
             self.relays.entry(leader).or_insert_with_key(|leader| Relay::new(|requests| shards.open(leader, requests)));
-        let request = PipelineRequest { id: 0, request: operation.into_request() };
-        relay.send(pending.number, request, pending);
+        let request = PipelineRequest { id: 0, request: operation.clone().into_request() };
+        relay.send(pending.number, request, (pending, operation));
     }
 
     fn has_room(&mut self, context: &mut Context<'_>) -> bool {
@@ -311,12 +315,13 @@ where
     fn may_try_again(&self, failure: &Failure, pending: &Pending) -> bool {
         match failure.reason {
             Reason::NotLeader => self.bounds.may_relay && leader_of(failure).is_some(),
-            Reason::NoLeader => {
-                pending.started.elapsed() + LEADER_PAUSE < self.bounds.deadline
-                    && self.shards.awaits_leader(pending.shard_id)
-            }
+            Reason::NoLeader => self.may_wait(pending),
             _ => false,
         }
+    }
+
+    fn may_wait(&self, pending: &Pending) -> bool {
+        pending.started.elapsed() + LEADER_PAUSE < self.bounds.deadline && self.shards.awaits_leader(pending.shard_id)
     }
 
     fn pause(&mut self, shard_id: u32) {
@@ -368,20 +373,27 @@ where
         let progress = !events.is_empty();
         for event in events {
             match event {
-                Event::Answered(pending, response) => {
-                    self.lane(pending.shard_id).relay_ended(is_refusal(&response));
-                    self.answer(pending, response);
-                }
+                Event::Answered(request, response) => self.settle_relayed(request, response),
                 Event::Broken(unanswered, status) => {
-                    for pending in unanswered {
-                        self.lane(pending.shard_id).relay_ended(true);
-                        let failure = failure_of_broken(&status, pending.access == Some(Access::Read));
-                        self.answer(pending, response_of_failure(failure));
+                    for request in unanswered {
+                        let failure = failure_of_broken(&status, request.0.access == Some(Access::Read));
+                        self.settle_relayed(request, response_of_failure(failure));
                     }
                 }
             }
         }
         progress
+    }
+
+    fn settle_relayed(&mut self, (pending, operation): (Pending, Operation), response: Response) {
+        let (shard_id, number) = (pending.shard_id, pending.number);
+        if let Some(access) = pending.access.filter(|_| is_refusal(&response) && self.may_wait(&pending)) {
+            self.lane(shard_id).relay_refused(number, access, (pending, operation));
+            return self.pause(shard_id);
+        }
+        self.lane(shard_id).relay_answered(number);
+        self.answer(pending, response);
+        self.advance(shard_id);
     }
 
     fn answer(&mut self, pending: Pending, response: Response) {

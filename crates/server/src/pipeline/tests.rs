@@ -228,17 +228,20 @@ async fn what_was_forwarded_here_goes_no_further() {
 }
 
 #[tokio::test]
-async fn a_leader_that_refuses_is_told_to_the_client_and_asked_no_more() {
+async fn a_request_that_a_deposed_leader_refuses_goes_to_the_next_one() {
     let world = Arc::new(World::default());
     world.led_elsewhere.store(true, Ordering::Relaxed);
     world.leader_refuses.store(true, Ordering::Relaxed);
     let mut client = open(&world, BOUNDS, std::future::pending());
     let first = client.put("{a}1");
-    assert_eq!(client.answers.next().await.unwrap().unwrap().id, first);
+    let none_yet = tokio::time::timeout(Duration::from_millis(100), client.answers.next()).await;
+    assert!(none_yet.is_err() && !world.relayed.lock().unwrap().is_empty());
     world.led_elsewhere.store(false, Ordering::Relaxed);
     let second = client.put("{a}2");
     let answers = client.finish().await;
-    assert_eq!(answers[&second], Response::Put(PutResponse { applied: true, version: 1 }), "it ran here");
+    for id in [first, second] {
+        assert_eq!(answers[&id], Response::Put(PutResponse { applied: true, version: 1 }), "it ran here");
+    }
 }
 
 #[tokio::test]
