@@ -221,7 +221,10 @@ impl Shared {
 async fn keep_connected(node: Node, shared: Arc<Shared>) {
     let mut pause = RECONNECT_MIN;
     let mut attempt = 0;
-    let mut was_up = false;
+    // Which start of the node the link last reached, until the end of that process has been reported.
+    let mut last_start = None;
+    // The channel has no receiver once this node has stopped its groups.
+    let report_end = || _ = shared.peers.ended_processes().send(node.node_id);
     while !shared.peers.is_replaced(&node) && !shared.peers.is_removed(node.node_id) {
         let addresses = shared.peers.addresses(&node);
         let address = &addresses[attempt % addresses.len()];
@@ -229,7 +232,10 @@ async fn keep_connected(node: Node, shared: Arc<Shared>) {
             Ok((stream, reached)) => {
                 pause = RECONNECT_MIN;
                 attempt = 0;
-                was_up = true;
+                // After a very quick restart, no connection was refused.
+                if last_start.replace(reached.starts).is_some_and(|starts| starts < reached.starts) {
+                    report_end();
+                }
                 shared.peers.refused_by(node.node_id, None);
                 tracing::info!(peer = node.node_id, address, "link up");
                 let problem = carry(stream, &reached, &shared).await;
@@ -239,9 +245,8 @@ async fn keep_connected(node: Node, shared: Arc<Shared>) {
             }
             Err(NoLink { problem, has_no_process }) => {
                 attempt += 1;
-                if has_no_process && std::mem::take(&mut was_up) {
-                    // The channel has no receiver once this node has stopped its groups.
-                    let _ = shared.peers.ended_processes().send(node.node_id);
+                if has_no_process && last_start.take().is_some() {
+                    report_end();
                 }
                 problem
             }

@@ -257,7 +257,11 @@ impl World {
                             );
                         }
                     }
-                    if self.damaged.contains(&id) && self.nodes[index].not_ready().is_none() {
+                    // A node may be ready while it still has a damaged replica of a shard that has moved away.
+                    if self.damaged.contains(&id)
+                        && self.nodes[index].not_ready().is_none()
+                        && node.replication().lost_replicas().is_empty()
+                    {
                         self.damaged.remove(&id);
                     }
                     // If the node cannot go on, its supervisor starts it again.
