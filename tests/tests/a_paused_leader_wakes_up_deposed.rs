@@ -74,11 +74,12 @@ const OUTAGE_MAX: Duration = Duration::from_millis(3500);
 async fn pauses_under_load_keep_the_history_linearizable() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions { shards: 2, ..ClusterOptions::default() }).await?;
     let status = cluster.status().await?;
-    let keys = keys_of_shard(&status, 1, "paused", 32);
-    let mix = Mix { call: 0, ..Mix::ALL };
-    let workload = Workload { clients: 16, keys: keys.clone(), mix, pause: Duration::from_millis(2) };
-    let running = workload.start(Access::Nodes(cluster.all_nodes()?));
-    for _ in 0..3 {
+    for round in 0..3 {
+        // Each round has new clients. A client changes its node after a failure, so that earlier ones might all be at the paused node.
+        let keys = keys_of_shard(&status, 1, &format!("paused{round}"), 32);
+        let mix = Mix { call: 0, ..Mix::ALL };
+        let workload = Workload { clients: 16, keys: keys.clone(), mix, pause: Duration::from_millis(2) };
+        let running = workload.start(Access::Nodes(cluster.all_nodes()?));
         running.wait_for_operations(1000).await?;
         let leader = cluster.leader_of_shard(1).await?;
         let paused = running.recorder().elapsed();
@@ -89,11 +90,11 @@ async fn pauses_under_load_keep_the_history_linearizable() -> TestResult {
         cluster.resume(leader)?;
         eprintln!("node {leader} paused; writes resumed after {outage:?}");
         assert!(outage.is_some_and(|outage| outage < OUTAGE_MAX), "writes resumed after {outage:?}");
+        running.wait_for_operations(500).await?;
+        let recorder = running.finish(&keys, &cluster.node(1)?).await?;
+        let (operations, unknown) = recorder.counts();
+        eprintln!("{operations} operations, {unknown} unknown");
+        assert_linearizable(&recorder.history());
     }
-    running.wait_for_operations(1000).await?;
-    let recorder = running.finish(&keys, &cluster.node(1)?).await?;
-    let (operations, unknown) = recorder.counts();
-    eprintln!("{operations} operations, {unknown} unknown");
-    assert_linearizable(&recorder.history());
     Ok(())
 }

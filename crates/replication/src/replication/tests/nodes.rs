@@ -199,8 +199,11 @@ async fn hashing_ends_soon_after_its_caller_has_given_up() {
     let state = node.shard().state().clone();
     let users = Arc::strong_count(&state);
     // At one byte per second, this would take days.
-    tokio::time::timeout(Duration::from_millis(100), node.shard().hash_state(1, BOUND, 1)).await.unwrap_err();
-    assert!(Arc::strong_count(&state) > users, "it has not begun");
+    let shard = node.shard();
+    tokio::select! {
+        _ = shard.hash_state(1, BOUND, 1) => panic!("it has ended"),
+        () = until("the hashing begins", || Arc::strong_count(&state) > users) => {}
+    }
     let given_up = Instant::now();
     until("the hashing ends", || Arc::strong_count(&state) == users).await;
     assert!(given_up.elapsed() < Duration::from_secs(2));
