@@ -202,6 +202,16 @@ fn check_key(events: &[Event]) -> KeyVerdict {
     operations.answered.sort_by_key(|(event, ..)| event.invoked);
     operations.unknown.sort_by_key(|event| event.invoked);
 
+    // In a dead end, the search would try all combinations of the unknown operations. Therefore first look for an order with only a few of
+    // them in a row. Only the full search can prove a violation.
+    match (1..=3).any(|in_row_max| matches!(search(&operations, in_row_max), KeyVerdict::Linearizable)) {
+        true => KeyVerdict::Linearizable,
+        false => search(&operations, usize::MAX),
+    }
+}
+
+/// Looks for a legal order with at most `in_row_max` consecutive operations of unknown outcome.
+fn search(operations: &Operations<'_>, in_row_max: usize) -> KeyVerdict {
     let start = Done { low: 0, answered: Vec::new(), unknown: Vec::new() };
     let mut seen = Seen::default();
     let mut path = vec![operations.branch(start, None)];
@@ -219,6 +229,10 @@ fn check_key(events: &[Event]) -> KeyVerdict {
             path.pop();
             continue;
         };
+        let is_in_row = |earlier: &&Branch| earlier.done.low == done.low && earlier.done.answered == done.answered;
+        if path.iter().rev().take_while(is_in_row).count() > in_row_max {
+            continue;
+        }
         let (is_new, compared) = seen.add(&done, state);
         steps += 1 + (compared / COMPARISONS_PER_STEP) as u64;
         if steps > STEPS_MAX {
@@ -314,5 +328,23 @@ impl Operations<'_> {
             let _ = writeln!(text, "operations of unknown outcome, not needed so far: {unused:?}");
         }
         text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::{Ending, Recorder};
+
+    #[test]
+    fn the_one_unknown_write_that_explains_a_read_is_found_among_many() {
+        let recorder = Recorder::new();
+        let record = |operation, ending| recorder.finish(recorder.invoke(0, "key", operation), ending);
+        for nth in 1..=20 {
+            record(Operation::Put(nth * 1000), Ending::Unknown);
+            record(Operation::Add(nth), Ending::Unknown);
+        }
+        record(Operation::Get, Ending::Answered(Outcome::Value(Some(20))));
+        assert_linearizable(&recorder.history());
     }
 }
