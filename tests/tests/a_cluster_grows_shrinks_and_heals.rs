@@ -57,7 +57,9 @@ async fn from_one_node_to_five_and_back_to_three_with_kills_in_between() -> Test
     // A drained node has deleted its data, and still serves every request.
     let shards = cluster.data_directory(1)?.join("shards");
     eventually("only the catalog is left", async || {
-        ensure!(std::fs::read_dir(&shards)?.count() == 1);
+        let (left, log) = (std::fs::read_dir(&shards)?.collect::<Vec<_>>(), cluster.log_of(1)?);
+        let removals: Vec<&str> = log.lines().filter(|line| line.contains("a replica")).collect();
+        ensure!(left.len() == 1, "{left:?} after {removals:#?}");
         cluster.node(1)?.put("through", "node 1").await?;
         ensure!(cluster.node(1)?.get("through", ReadConsistency::Stale).await?.found);
         Ok(())

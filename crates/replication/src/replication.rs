@@ -11,7 +11,7 @@ use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::LogOwner;
 use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{Failure, Reason, feature_level};
-use cirrus_storage::{SharedResources, StorageConfig};
+use cirrus_storage::{SharedResources, StorageConfig, remove_directory};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, mpsc};
@@ -86,6 +86,8 @@ pub struct Replication {
     failed: Mutex<Option<String>>,
     /// The times at which each group was restarted within [`RESTART_WINDOW`].
     restarts: Mutex<HashMap<u32, Vec<Instant>>>,
+    /// The shards whose replicas were removed, but may still have files.
+    undeleted: Mutex<BTreeSet<u32>>,
     /// Held while a replica is being started, so that no replica is started twice. Several shards share each lock.
     beginning: [tokio::sync::Mutex<()>; 16],
 }
@@ -140,10 +142,7 @@ impl Replication {
         let peer_records = Arc::new(peer_records);
         peers.recall(records);
         // Remove snapshots that are left over from an earlier run of the node.
-        match config.machine.disk.remove_directory(&config.data_dir.join("snapshots")) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(problem(error.to_string())),
-            _ => {}
-        }
+        remove_directory(&*config.machine.disk, &config.data_dir.join("snapshots")).map_err(Failure::internal)?;
         let context = ShardContext {
             log: log.clone(),
             links: Arc::new(Links::new(peers.clone(), config.machine.connector.clone())),
@@ -172,6 +171,7 @@ impl Replication {
             make_evaluator,
             failed: Mutex::new(None),
             restarts: Mutex::new(HashMap::new()),
+            undeleted: Mutex::default(),
             beginning: Default::default(),
             opened: Instant::now(),
             config,

@@ -84,17 +84,21 @@ impl Replication {
         tracing::info!(shard = shard_id, replica = replica_id, "stops a replica that the shard no longer uses");
         self.groups.set_lost(Target { shard_id, replica_id }, "the shard no longer uses this replica".to_owned());
         shard.stop().await;
-        let state = Arc::downgrade(shard.state());
+        let mut state = shard.state().clone();
         drop(shard);
         let deadline = Instant::now() + RETIRED_WITHIN;
-        while state.strong_count() > 0 {
+        loop {
+            state = match Arc::try_unwrap(state) {
+                // Closing flushes the state. It must not hold up this thread, nor go on elsewhere while the files are deleted.
+                Ok(state) => return threads::spawn_blocking(move || drop(state)).await.map_err(Failure::internal),
+                Err(shared) => shared,
+            };
             if Instant::now() > deadline {
                 let problem = format!("shard {shard_id}: replica {replica_id} stopped, and is still read from");
                 return Err(Failure::internal(problem));
             }
             tokio::time::sleep(RETIRED_PAUSE).await;
         }
-        Ok(())
     }
 
     /// Opens a replica's state. Returns `None` if its data is damaged or missing, which means that the replica is lost.

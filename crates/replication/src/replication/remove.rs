@@ -15,7 +15,8 @@ use crate::membership::added_at;
 impl Replication {
     /// Whether this node has a replica of the shard on its disk, whether or not it runs.
     pub fn stores_replica(&self, shard_id: u32) -> bool {
-        self.context.log.replica_id(shard_id) > 0 && !self.context.log.is_removed(shard_id)
+        let log = &self.context.log;
+        log.replica_id(shard_id) > 0 && (!log.is_removed(shard_id) || self.undeleted.lock().contains(&shard_id))
     }
 
     /// Deletes this node's replica if the description of another replica proves that it was removed from the shard.
@@ -27,6 +28,9 @@ impl Replication {
         // Version 0.1 cannot read a log with a removed replica.
         if !self.stores_replica(shard_id) || self.feature_level() < feature_level::LAYOUT {
             return Ok(());
+        }
+        if self.context.log.is_removed(shard_id) {
+            return self.remove_state(shard_id).await;
         }
         let log = self.context.log.shard(shard_id);
         let is_abandoned = self.shard(shard_id).is_none_or(|shard| shard.leader().borrow().is_overdue);
@@ -46,8 +50,11 @@ impl Replication {
 
     pub(super) async fn remove_state(&self, shard_id: u32) -> Result<(), Failure> {
         let (disk, directory) = (self.config.machine.disk.clone(), self.state_of(shard_id));
+        self.undeleted.lock().insert(shard_id);
         let removed = threads::spawn_blocking(move || remove_directory(&*disk, &directory)).await;
-        removed.map_err(Failure::internal)?.map_err(Failure::internal)
+        removed.map_err(Failure::internal)?.map_err(Failure::internal)?;
+        self.undeleted.lock().remove(&shard_id);
+        Ok(())
     }
 }
 

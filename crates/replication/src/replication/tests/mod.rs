@@ -11,6 +11,7 @@ mod gateway;
 mod late_snapshots;
 mod nodes;
 mod refused_snapshots;
+mod removed_replicas;
 mod replaced_replicas;
 mod service;
 mod slow_followers;
