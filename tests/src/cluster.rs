@@ -5,6 +5,7 @@
 //! is always kept.
 
 mod changes;
+mod faults;
 mod observed;
 
 use std::collections::BTreeMap;
@@ -25,6 +26,8 @@ use tempfile::TempDir;
 use crate::network::Network;
 use crate::node_client::NodeClient;
 
+pub use self::faults::Fault;
+
 /// Maximum time that a node may take to stop.
 const STOPPED_WITHIN: Duration = Duration::from_secs(60);
 /// Timeout of requests by the clients that [`TestCluster::node`] returns.
@@ -41,6 +44,8 @@ pub struct ClusterOptions {
     pub shards: u32,
     /// Whether a [`Network`] connects the nodes, so that a test can cut the links between them.
     pub network: bool,
+    /// Whether a test can cause a [`Fault`], and kill nodes at exact points.
+    pub faults: bool,
     /// Contents of the configuration file that every node gets with `--config`, in TOML.
     pub config: String,
     /// Number of runtime threads of every node. By default nodes with odd ids have one and the others two, so that tests cover both kinds
@@ -50,7 +55,14 @@ pub struct ClusterOptions {
 
 impl Default for ClusterOptions {
     fn default() -> Self {
-        ClusterOptions { nodes: 3, shards: 4, network: false, config: String::new(), worker_threads: None }
+        ClusterOptions {
+            nodes: 3,
+            shards: 4,
+            network: false,
+            faults: false,
+            config: String::new(),
+            worker_threads: None,
+        }
     }
 }
 
@@ -186,6 +198,9 @@ impl TestCluster {
             .stderr(log);
         command.args(["--shards", &self.options.shards.to_string()]);
         command.args(["--expect", &everyone.len().to_string(), "--join", &everyone.join(",")]);
+        if self.options.faults {
+            command.envs(faults::environment(&node.directory)?);
+        }
         if self.network.is_some() {
             command.args(["--advertise", &advertised]);
         }

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Client;
 use cirrus_proto::v1::change_settings_request::Change;
-use cirrus_proto::v1::{ChangeSettingsRequest, NodeStatus, Setting, StatusResponse, StatusScope};
+use cirrus_proto::v1::{ChangeSettingsRequest, NodeStatus, ScanRequest, Setting, StatusResponse, StatusScope};
 
 /// Changes a setting of the cluster.
 pub async fn set(client: &Client, name: &str, value: u64) -> Result<()> {
@@ -19,9 +19,7 @@ pub async fn check_replicated(client: &Client, node_ids: &[u64]) -> Result<Statu
         plan.moves.is_empty() && !plan.incomplete && node_ids.iter().all(|id| plan.nodes.contains_key(id)),
         "{plan:?}"
     );
-    let known = client.status().await?;
-    let address = &known.node(known.answering_node_id).context("the node is not in the cluster")?.address;
-    let status = client.status_in(address, StatusScope::Cluster).await?;
+    let status = whole_status(client).await?;
     for shard in &status.shards {
         let voters = if shard.shard_id == 0 && node_ids.len() >= 5 { 5 } else { node_ids.len().min(3) };
         let is_complete = shard.voters.len() == voters && shard.lost_voters.is_empty() && !shard.changing;
@@ -43,4 +41,25 @@ pub async fn check_even(client: &Client, node_ids: &[u64]) -> Result<StatusRespo
         ensure!(held == node.replicas as usize && own.not_ready.is_empty(), "{own:?}");
     }
     Ok(status)
+}
+
+async fn whole_status(client: &Client) -> Result<StatusResponse> {
+    let known = client.status().await?;
+    let address = &known.node(known.answering_node_id).context("the node is not in the cluster")?.address;
+    Ok(client.status_in(address, StatusScope::Cluster).await?)
+}
+
+/// Checks that the cluster has this many data shards, and that they have deleted their leftovers.
+pub async fn check_split(client: &Client, shard_count: u32) -> Result<()> {
+    let plan = client.get_plan().await?.plan.context("no plan")?;
+    ensure!(plan.shard_count == shard_count && plan.splits.is_empty() && !plan.incomplete, "{plan:?}");
+    let shards = whole_status(client).await?.shards;
+    ensure!(shards.len() > shard_count as usize && !shards.iter().any(|shard| shard.has_leftovers), "{shards:?}");
+    Ok(())
+}
+
+/// Returns the keys with a prefix, from all shards.
+pub async fn scanned_keys(client: &Client, prefix: &'static str) -> Result<Vec<String>> {
+    let pairs = client.scan(ScanRequest { prefix: prefix.into(), keys_only: true, ..Default::default() });
+    Ok(pairs.collect().await?.iter().map(|pair| String::from_utf8_lossy(&pair.key).into_owned()).collect())
 }

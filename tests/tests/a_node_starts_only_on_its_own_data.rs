@@ -13,7 +13,7 @@ use cirrus_tests::loose_node::LooseNode;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
 
-fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
+pub(crate) fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
     ensure!(Command::new("cp").arg("-r").arg(from).arg(to).status()?.success(), "cp failed");
     Ok(())
 }

@@ -35,8 +35,8 @@ async fn whatever_a_node_is_told() -> TestResult {
 
     for catalog_index in [1_000_000, u64::MAX] {
         for kind in [
-            Kind::RequireCatalog(RequireCatalog { catalog_index }),
-            Kind::RunSchedule(RunSchedule { name: "none".to_owned(), catalog_index, forget: true }),
+            Kind::RequireCatalog(RequireCatalog { catalog_index, slots: None }),
+            Kind::RunSchedule(RunSchedule { name: "none".to_owned(), catalog_index, forget: true, slots: None }),
         ] {
             let refused = execute(&node.address, 1, kind).await.unwrap_err();
             let failure = Failure::from_status(&refused).unwrap_or_else(|| panic!("{refused:?}"));
@@ -45,7 +45,7 @@ async fn whatever_a_node_is_told() -> TestResult {
         assert_eq!(node.call("library.f", key, &[]).await?, b"ran", "after index {catalog_index}");
     }
     // The leader accepts an index that the catalog has already reached.
-    execute(&node.address, 1, Kind::RequireCatalog(RequireCatalog { catalog_index: 1 })).await?;
+    execute(&node.address, 1, Kind::RequireCatalog(RequireCatalog { catalog_index: 1, slots: None })).await?;
     assert_eq!(node.call("library.f", key, &[]).await?, b"ran");
     Ok(())
 }

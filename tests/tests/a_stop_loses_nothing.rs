@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use cirrus_proto::Failure;
+use cirrus_proto::{Failure, Reason};
 use cirrus_tests::cluster::TestCluster;
-use cirrus_tests::node_client::{NodeClient, certainly_refused};
+use cirrus_tests::node_client::{NodeClient, certainly_refused, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::writers::Writers;
 use tokio::task::JoinHandle;
@@ -25,14 +25,15 @@ const KEYS: u64 = 16;
 
 /// The outcomes of a client's writes. The client uses only one node, without request ids or retries.
 #[derive(Default)]
-struct Found {
-    acknowledged: BTreeMap<String, i64>,
-    refused: usize,
+pub(crate) struct Found {
+    pub(crate) acknowledged: BTreeMap<String, i64>,
+    /// The number of writes that had no effect, by the node's reason.
+    pub(crate) refused: BTreeMap<&'static str, usize>,
     /// Writes whose outcome is unknown.
-    unknown: Vec<String>,
+    pub(crate) unknown: Vec<String>,
 }
 
-fn pinned(node: NodeClient, client: u64, ends: Arc<AtomicBool>) -> JoinHandle<Found> {
+pub(crate) fn pinned(node: NodeClient, client: u64, ends: Arc<AtomicBool>) -> JoinHandle<Found> {
     tokio::spawn(async move {
         let mut found = Found::default();
         for number in 0.. {
@@ -42,7 +43,9 @@ fn pinned(node: NodeClient, client: u64, ends: Arc<AtomicBool>) -> JoinHandle<Fo
             let key = format!("pinned-{client}-{}", number % KEYS);
             match node.increment(&key, 1, None).await {
                 Ok(_) => *found.acknowledged.entry(key).or_default() += 1,
-                Err(status) if certainly_refused(&status) => found.refused += 1,
+                Err(status) if certainly_refused(&status) => {
+                    *found.refused.entry(reason(&status).map_or("no connection", Reason::as_str)).or_default() += 1
+                }
                 Err(status) => found.unknown.push(format!("{status:?}")),
             }
             tokio::time::sleep(Duration::from_millis(4)).await;
@@ -75,7 +78,7 @@ async fn clients_of_that_node_alone_know_what_became_of_each_request() -> TestRe
     for client in clients {
         let found = client.await?;
         acknowledged.extend(found.acknowledged);
-        refused += found.refused;
+        refused += found.refused.values().sum::<usize>();
         unknown.extend(found.unknown);
     }
     took.sort_unstable();

@@ -1,6 +1,8 @@
 //! The last release and this version work in one cluster, so that nodes can be upgraded and downgraded one at a time.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Result, ensure};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
@@ -8,6 +10,8 @@ use cirrus_tests::command_line::{finish, provided_by};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::steady_load::SteadyLoad;
 use cirrus_tests::wait::eventually;
+
+use crate::a_stop_loses_nothing::pinned;
 
 /// Starts a cluster of the last release, and returns it with that binary.
 async fn old_cluster(config: &str) -> Result<(TestCluster, PathBuf)> {
@@ -52,6 +56,9 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
     let ((mut cluster, old), new) = (old_cluster("").await?, cirrus_binary()?);
     let cirrus = cluster.command_line();
     let load = SteadyLoad::start(&cluster).await?;
+    let ends = Arc::new(AtomicBool::new(false));
+    let pinned: Vec<_> =
+        cluster.all_nodes()?.into_iter().zip(1..).map(|(node, nth)| pinned(node, nth, ends.clone())).collect();
     roll(&mut cluster, &load, &new, &["--preserve-downgrade"]).await?;
     assert!(cirrus.succeeds(&["upgrade", "status"]).await?.contains("The old version can still return"));
     assert!(cirrus.fails(&["cluster", "pause"]).await?.contains("needs feature level 2"));
@@ -60,6 +67,14 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
     wait_for_level(&cluster, 2).await?;
     roll(&mut cluster, &load, &new, &[]).await?;
     load.check(&cluster).await?;
+    ends.store(true, Ordering::Relaxed);
+    for found in futures::future::try_join_all(pinned).await? {
+        eprintln!("a client of one node: refused {:?}, unknown {:?}", found.refused, found.unknown);
+        for (key, times) in found.acknowledged {
+            let surplus = cluster.client(true).await?.increment(key, 0).await?.value - times;
+            assert!((0..=found.unknown.len() as i64).contains(&surplus), "{surplus} more than were acknowledged");
+        }
+    }
     cluster.identical_replicas(vec![]).await?;
     Ok(())
 }

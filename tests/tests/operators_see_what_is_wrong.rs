@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
-async fn wait_for_warning(cluster: &TestCluster, text: &str, is_there: bool) -> Result<()> {
+pub(crate) async fn wait_for_warning(cluster: &TestCluster, text: &str, is_there: bool) -> Result<()> {
     eventually("the warnings change", async || {
         let status: Value = serde_json::from_str(&cluster.http_get(1, "/v1/status").await?.1)?;
         ensure!(status["warnings"].to_string().contains(text) == is_there, "{status}");

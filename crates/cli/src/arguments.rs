@@ -13,7 +13,9 @@ use cirrus_client::{Client, ClientConfig, ClientError};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::version;
-pub(crate) use cluster::{AddArgs, ChangeOptions, ClusterCommand, SettingsCommand, UpgradeCommand, VerifyArgs};
+pub(crate) use cluster::{
+    AddArgs, ChangeOptions, ClusterCommand, SettingsCommand, SplitArgs, UpgradeCommand, VerifyArgs,
+};
 pub(crate) use import::{ImportCommand, ImportOptions, KeyOptions, Notation};
 
 pub(crate) use procedures::{

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_proto::LEADER_METADATA;
+use cirrus_proto::{LEADER_METADATA, Reason, ShardMap};
 use http::HeaderValue;
 use tokio::time::Instant;
 
@@ -64,6 +64,11 @@ impl Client {
     /// Returns the cluster's number of data shards, or 0 until it is known.
     pub fn shard_count(&self) -> u32 {
         self.shared.router.shard_count()
+    }
+
+    /// Returns the shards' slots, as far as this client knows them. Keys without a common hash tag may be separated at any time.
+    pub fn shard_map(&self) -> Option<ShardMap> {
+        self.shared.router.shard_map()
     }
 
     /// Returns the gRPC address of the node that leads the key's shard, as far as this client knows.
@@ -188,6 +193,10 @@ impl Client {
         match trouble.leader() {
             Some(leader) => router.learn_leader(route, leader),
             None if trouble.casts_doubt_on_the_map() => router.refresh_soon(),
+            // The caller may have grouped the keys by a map from before a split.
+            None if matches!(&trouble, Trouble::Failed(failure) if failure.reason == Reason::CrossShard) => {
+                router.refresh_soon()
+            }
             None => {}
         }
         let decision = decide(&trouble, retry.resendable);

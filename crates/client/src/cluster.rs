@@ -40,6 +40,11 @@ impl Client {
         self.execute(request).await
     }
 
+    /// Plans splits, or cancels those that have not begun.
+    pub async fn split_shards(&self, request: v1::SplitShardsRequest) -> Result<v1::SplitShardsResponse, ClientError> {
+        self.execute(request).await
+    }
+
     /// Returns the running and the coming moves.
     pub async fn get_plan(&self) -> Result<v1::GetPlanResponse, ClientError> {
         self.execute(v1::GetPlanRequest {}).await

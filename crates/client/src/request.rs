@@ -109,6 +109,7 @@ unary!(read v1::AddNodeRequest => v1::AddNodeResponse, "/cirrus.v1.Cluster/AddNo
 unary!(read v1::DrainNodeRequest => v1::DrainNodeResponse, "/cirrus.v1.Cluster/DrainNode", |_| Route::Catalog);
 unary!(read v1::RemoveNodeRequest => v1::RemoveNodeResponse, "/cirrus.v1.Cluster/RemoveNode", |_| Route::Catalog);
 unary!(read v1::GetPlanRequest => v1::GetPlanResponse, "/cirrus.v1.Cluster/GetPlan", |_| Route::Catalog);
+unary!(read v1::SplitShardsRequest => v1::SplitShardsResponse, "/cirrus.v1.Cluster/SplitShards", |_| Route::Catalog);
 unary!(read v1::PauseMovesRequest => v1::PauseMovesResponse, "/cirrus.v1.Cluster/PauseMoves", |_| Route::Catalog);
 unary!(read v1::ListEventsRequest => v1::ListEventsResponse, "/cirrus.v1.Cluster/ListEvents", |_| Route::Catalog);
 unary!(read v1::GetSettingsRequest => v1::GetSettingsResponse, "/cirrus.v1.Cluster/GetSettings", |_| Route::Catalog);

@@ -4,13 +4,13 @@
 //! need not be correct, since every node forwards requests to the leader that it knows. If the client has the wrong leader, the request
 //! takes one more hop. If the client knows no leader, it picks any node that seems to be up.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cirrus_proto::routing;
 use cirrus_proto::v1::{StatusRequest, StatusResponse};
+use cirrus_proto::{ShardMap, routing};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use http::HeaderValue;
@@ -43,9 +43,11 @@ pub(crate) struct Router {
 }
 
 struct Table {
-    shard_count: u32,
+    map: Option<ShardMap>,
     /// The leader of each shard, beginning with the catalog.
     leaders: Vec<Option<Arc<Node>>>,
+    /// The shards whose leaders were changed by a hint since the last refresh.
+    hinted: BTreeSet<usize>,
     /// The cluster's nodes and the caller's endpoints, by address.
     nodes: BTreeMap<String, Arc<Node>>,
     /// The same nodes as a list, to use them in turn.
@@ -55,9 +57,8 @@ struct Table {
 impl Table {
     fn shard(&self, route: Route<'_>) -> Option<usize> {
         match route {
-            Route::Key(_) | Route::User(_) if self.shard_count == 0 => None,
-            Route::Key(key) => Some(routing::shard_of_key(key, self.shard_count) as usize),
-            Route::User(user) => Some(routing::shard_of_key(&routing::key_of_user(user), self.shard_count) as usize),
+            Route::Key(key) => Some(self.map.as_ref()?.shard_of(key) as usize),
+            Route::User(user) => self.shard(Route::Key(&routing::key_of_user(user))),
             Route::Catalog => Some(0),
             Route::Any => None,
         }
@@ -88,7 +89,13 @@ impl Router {
             // This cannot fail, since the cell is new and still empty.
             let _ = cluster.set(value);
         }
-        let mut table = Table { shard_count: 0, leaders: Vec::new(), nodes: BTreeMap::new(), order: Vec::new() };
+        let mut table = Table {
+            map: None,
+            hinted: BTreeSet::new(),
+            leaders: Vec::new(),
+            nodes: BTreeMap::new(),
+            order: Vec::new(),
+        };
         for endpoint in &config.endpoints {
             let address = address_of(endpoint);
             if !address.is_empty() {
@@ -128,7 +135,7 @@ impl Router {
     }
 
     /// Stores a hint about the leader of a request's shard.
-    pub(crate) fn learn_leader(&self, route: Route<'_>, address: &str) {
+    pub(crate) fn learn_leader(self: &Arc<Self>, route: Route<'_>, address: &str) {
         if self.table.read().leader(route).is_some_and(|leader| leader.address() == address) {
             return;
         }
@@ -138,6 +145,10 @@ impl Router {
         {
             let node = table.node(address, &self.config, &self.cluster);
             table.leaders[shard] = Some(node);
+            // If the hints contradict each other, the shard has probably been split, and its halves have different leaders.
+            if !table.hinted.insert(shard) {
+                self.refresh_soon();
+            }
         }
     }
 
@@ -160,7 +171,11 @@ impl Router {
     }
 
     pub(crate) fn shard_count(&self) -> u32 {
-        self.table.read().shard_count
+        self.table.read().map.as_ref().map_or(0, ShardMap::shard_count)
+    }
+
+    pub(crate) fn shard_map(&self) -> Option<ShardMap> {
+        self.table.read().map.clone()
     }
 
     /// Starts to refresh the shard map in the background, unless a refresh is already pending. Keeps a minimum time between refreshes.
@@ -236,15 +251,14 @@ impl Router {
     }
 
     fn adopt(&self, view: ShardMapView) {
-        if view.shard_count == 0 {
-            return;
-        }
         let mut table = self.table.write();
+        // Keep the map if the answers come from nodes that do not know the last split yet.
+        let Some(map) = view.map.filter(|map| map.shard_count() as usize + 1 >= table.leaders.len()) else { return };
         for address in &view.addresses {
             table.node(address, &self.config, &self.cluster);
         }
         // If a shard has no leader at the moment, keep the last known one. This does no harm, since that node forwards or refuses requests.
-        let leaders = (0..=view.shard_count as usize)
+        let leaders = (0..=map.shard_count() as usize)
             .map(|shard| match &view.leaders[shard] {
                 Some(address) => Some(table.node(address, &self.config, &self.cluster)),
                 None => table.leaders.get(shard).cloned().flatten(),
@@ -259,7 +273,8 @@ impl Router {
         table.nodes.retain(|address, _| stays(address));
         table.order.retain(|node| stays(node.address()));
         table.leaders = leaders;
-        table.shard_count = view.shard_count;
+        table.hinted.clear();
+        table.map = Some(map);
     }
 }
 
@@ -278,7 +293,7 @@ mod tests {
 
     fn view(leaders: &[Option<&str>]) -> ShardMapView {
         ShardMapView {
-            shard_count: leaders.len() as u32 - 1,
+            map: Some(ShardMap::even(leaders.len() as u32 - 1)),
             leaders: leaders.iter().map(|leader| leader.map(str::to_owned)).collect(),
             addresses: leaders.iter().flatten().map(|leader| (*leader).to_owned()).collect(),
         }

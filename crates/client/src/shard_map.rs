@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cirrus_proto::ShardMap;
 use cirrus_proto::v1::StatusResponse;
 
 /// The shard map, merged from several nodes' answers to `Cluster.Status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ShardMapView {
-    /// Number of data shards, which are numbered from 1. 0 if none of the answering nodes belongs to a cluster yet.
-    pub(crate) shard_count: u32,
+    /// The slots of the data shards. `None` if none of the answering nodes belongs to a cluster yet.
+    pub(crate) map: Option<ShardMap>,
     /// The address of each shard's leader, the catalog shard (0) first.
     pub(crate) leaders: Vec<Option<String>>,
     /// The addresses of all nodes.
@@ -28,10 +29,11 @@ impl ShardMapView {
             }
         }
         let shards = || answers.iter().flat_map(|answer| &answer.shards);
-        view.shard_count = shards().map(|shard| shard.shard_id).max().unwrap_or(0);
-        let mut terms = vec![0; view.shard_count as usize + 1];
+        view.map = answers.iter().filter_map(map_of).max_by_key(ShardMap::shard_count);
+        let shard_count = view.map.as_ref().map_or(0, ShardMap::shard_count);
+        let mut terms = vec![0; shard_count as usize + 1];
         view.leaders = vec![None; terms.len()];
-        for shard in shards().filter(|shard| shard.leader_node_id != 0) {
+        for shard in shards().filter(|shard| shard.leader_node_id != 0 && shard.shard_id <= shard_count) {
             let index = shard.shard_id as usize;
             if let Some(address) = address_of.get(&shard.leader_node_id)
                 && (view.leaders[index].is_none() || shard.term > terms[index])
@@ -42,6 +44,13 @@ impl ShardMapView {
         }
         view
     }
+}
+
+/// Returns a node's map. If its slots make no sense, even ones will do, since a wrong guess only costs a hop.
+fn map_of(answer: &StatusResponse) -> Option<ShardMap> {
+    let shard_count = answer.shards.iter().map(|shard| shard.shard_id).max().filter(|count| *count > 0)?;
+    let ranges = answer.shards.iter().filter_map(|shard| shard.slots.first().copied()).collect();
+    Some(ShardMap::of_ranges(ranges).unwrap_or_else(|| ShardMap::even(shard_count)))
 }
 
 #[cfg(test)]
@@ -91,7 +100,7 @@ mod tests {
     #[test]
     fn nodes_outside_of_a_cluster_have_no_map() {
         let view = ShardMapView::merge(&[StatusResponse::default()]);
-        assert_eq!((view.shard_count, view.addresses.len()), (0, 0));
+        assert_eq!((view.map, view.addresses.len()), (None, 0));
         assert_eq!(view.leaders, vec![None]);
     }
 }

@@ -12,12 +12,14 @@
 //! Next stop on a request's path: `cirrus-replication`, whose executor calls `cirrus-evaluator`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+mod command_shard;
 mod forward;
 mod node;
 mod planning;
 mod readiness;
 mod requests;
 mod routing;
+mod shard_map;
 mod start;
 mod stop;
 mod survey;

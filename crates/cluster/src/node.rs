@@ -10,7 +10,7 @@ use cirrus_evaluator::catalog::{self, CATALOG_SHARD, KnownNode};
 use cirrus_evaluator::{Evaluators, LogSettings, SuspensionSettings};
 use cirrus_machine::{Connector, Machine};
 use cirrus_proto::limits::{CurrentLimits, Limits, SqlLimits};
-use cirrus_proto::{Failure, Reason, routing};
+use cirrus_proto::{Failure, Reason, ShardMap};
 use cirrus_replication::{Node, Replication, Timing};
 use cirrus_storage::StorageConfig;
 use tokio::sync::Semaphore;
@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use crate::forward::Forwarder;
 use crate::routing::LeaderHints;
 use crate::upkeep::layout::KnownLayout;
+use crate::upkeep::split_reasons::SplitReasons;
 use crate::upkeep::trends::Trends;
 
 /// Settings of a node.
@@ -66,10 +67,11 @@ pub struct NodeConfig {
 }
 
 /// The cluster that the node belongs to.
-#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Membership {
     pub(crate) cluster_id: String,
-    pub(crate) shard_count: u32,
+    /// The number of data shards with which the cluster was created.
+    pub(crate) first_shard_count: u32,
+    pub(crate) shard_map: parking_lot::RwLock<Arc<ShardMap>>,
     /// When this process learnt that the node belongs to the cluster.
     pub(crate) since: Instant,
 }
@@ -95,6 +97,7 @@ pub struct ClusterNode {
     pub(crate) limits: CurrentLimits,
     pub(crate) layout: parking_lot::RwLock<KnownLayout>,
     pub(crate) trends: parking_lot::Mutex<Trends>,
+    pub(crate) split_reasons: parking_lot::Mutex<SplitReasons>,
     pub(crate) tasks: parking_lot::Mutex<JoinSet<()>>,
     /// Whether to refuse requests to shards without a leader; see [`ClusterNode::turn_away_leaderless`].
     pub(crate) turns_away: AtomicBool,
@@ -128,22 +131,6 @@ impl ClusterNode {
             Failure::new(Reason::NotReady, "this node does not belong to a cluster yet")
                 .retry_after(Duration::from_millis(200))
         })
-    }
-
-    /// Returns the shard that holds a key.
-    ///
-    /// # Errors
-    /// NOT_READY before the node belongs to a cluster.
-    pub fn shard_of(&self, key: &[u8]) -> Result<u32, Failure> {
-        Ok(routing::shard_of_key(key, self.member_of()?.shard_count))
-    }
-
-    /// Returns the ids of the data shards.
-    ///
-    /// # Errors
-    /// NOT_READY before the node belongs to a cluster.
-    pub fn shard_ids(&self) -> Result<Vec<u32>, Failure> {
-        Ok((1..=self.member_of()?.shard_count).collect())
     }
 
     /// Returns the node's Raft groups, for requests from its peers.

@@ -27,7 +27,11 @@ impl ClusterNode {
         }
         let layout = self.layout();
         let counts = |shard_id: &u32| {
-            *shard_id == CATALOG_SHARD || layout.shards.get(shard_id).is_none_or(|shard| self.must_vote(&layout, shard))
+            match layout.shards.get(shard_id) {
+                Some(shard) => *shard_id == CATALOG_SHARD || self.must_vote(&layout, shard),
+                // The first election in a new shard must not take all its nodes out of a load balancer.
+                None => self.membership.get().is_some_and(|cluster| *shard_id <= cluster.first_shard_count),
+            }
         };
         let mut shards = self.replication.shards();
         shards.retain(|shard_id, _| counts(shard_id));
@@ -48,7 +52,7 @@ impl ClusterNode {
             let lost = self.replication.lost_replicas().into_iter().find(|(shard_id, _)| counts(shard_id));
             let lost = lost.map(|(shard_id, problem)| format!("shard {shard_id} waits to be filled again: {problem}"));
             let is_laid_out =
-                self.membership.get().is_some_and(|cluster| layout.shards.len() > cluster.shard_count as usize);
+                self.membership.get().is_some_and(|cluster| layout.shards.len() > cluster.first_shard_count as usize);
             return lost.or_else(|| match is_laid_out {
                 true => self.missing_voter(&layout, &shards),
                 false => self.still_filling(&shards, members.len()),
@@ -80,8 +84,14 @@ impl ClusterNode {
     /// vote, the shards depend on the other nodes, so none of those should be stopped.
     fn missing_voter(&self, layout: &StoredLayout, shards: &BTreeMap<u32, Arc<Shard>>) -> Option<String> {
         let votes = |shard_id: &u32| shards.get(shard_id).is_some_and(|shard| shard.is_established());
-        let (shard_id, _) =
-            layout.shards.iter().find(|(shard_id, shard)| self.must_vote(layout, shard) && !votes(shard_id))?;
+        let missing = layout.shards.iter().find(|(shard_id, shard)| self.must_vote(layout, shard) && !votes(shard_id));
+        // The layout lists a new shard only once it has a leader. Until then, it needs the nodes of its parent.
+        let missing_child = || {
+            let own = shards.get(&layout.running_split()?.shard_id)?.own_slots().ok()??;
+            let votes = self.replication.shard(own.shard_count).is_some_and(|child| child.is_established());
+            (!layout.shards.contains_key(&own.shard_count) && !votes).then_some(own.shard_count)
+        };
+        let shard_id = missing.map(|(shard_id, _)| *shard_id).or_else(missing_child)?;
         Some(format!("shard {shard_id} is still being filled"))
     }
 
@@ -94,7 +104,7 @@ impl ClusterNode {
         }
         let membership = self.membership.get()?;
         let held = shards.keys().filter(|shard_id| **shard_id != CATALOG_SHARD).count();
-        let missing = (membership.shard_count as usize).saturating_sub(held);
+        let missing = (membership.first_shard_count as usize).saturating_sub(held);
         let holds_every_shard = node_count <= FIRST_DATA_VOTERS_MAX;
         // In a larger cluster, this node does not know which shards it should hold. If it has lost its data, it gets all its new replicas
         // within seconds of rejoining. It may have been restarted before it got the first one.

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_engine::{slots_of_command, slots_of_query};
 use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_proto::internal::v1::{
     Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, Reply, execute_request, execute_response,
@@ -106,7 +107,7 @@ impl ClusterNode {
     /// Like [`ClusterNode::command`].
     pub async fn command_with_index(
         &self,
-        shard_id: u32,
+        mut shard_id: u32,
         command: Command,
         deadline: Instant,
         may_forward: bool,
@@ -120,6 +121,10 @@ impl ClusterNode {
             };
             match attempt {
                 Ok(executed) => return Ok(executed),
+                Err(failure) if failure.shard_count_after_split().is_some() && may_forward => {
+                    let first = slots_of_command(&command).next();
+                    shard_id = Box::pin(self.follow_split(shard_id, first, failure, deadline)).await?;
+                }
                 Err(failure) => Box::pin(self.pause_before_retry(shard_id, failure, deadline, may_forward)).await?,
             }
         }
@@ -159,7 +164,7 @@ impl ClusterNode {
     /// The query's own errors; NOT_LEADER, NO_LEADER, MAILBOX_FULL, DEADLINE_EXCEEDED.
     pub async fn query(
         &self,
-        shard_id: u32,
+        mut shard_id: u32,
         query: &Query,
         deadline: Instant,
         may_forward: bool,
@@ -176,6 +181,9 @@ impl ClusterNode {
             };
             match attempt {
                 Ok(result) => return Ok(result),
+                Err(failure) if failure.shard_count_after_split().is_some() && may_forward => {
+                    shard_id = Box::pin(self.follow_split(shard_id, slots_of_query(query), failure, deadline)).await?;
+                }
                 Err(failure) => Box::pin(self.pause_before_retry(shard_id, failure, deadline, may_forward)).await?,
             }
         }
@@ -272,6 +280,7 @@ impl ClusterNode {
         deadline: Instant,
         may_forward: bool,
     ) -> Result<(), Failure> {
+        self.learn_split(&failure);
         // Both reasons mean that the request had no effect, so a retry is safe.
         let leaderless = matches!(failure.reason, Reason::NotLeader | Reason::NoLeader);
         if leaderless {

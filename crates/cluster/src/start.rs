@@ -9,7 +9,7 @@ use cirrus_evaluator::{EvaluatorSettings, Evaluators};
 use cirrus_machine::Disk;
 use cirrus_proto::internal::v1::NodeIdentity;
 use cirrus_proto::limits::CurrentLimits;
-use cirrus_proto::{Failure, Reason, routing};
+use cirrus_proto::{Failure, Reason, SHARDS_MAX};
 use cirrus_replication::{ReadDiskUsage, Replication, ReplicationConfig};
 use cirrus_storage::create_directory;
 use tokio::sync::Semaphore;
@@ -19,7 +19,7 @@ use crate::forward::Forwarder;
 use crate::node::{ClusterNode, NodeConfig};
 use crate::routing::LeaderHints;
 use crate::upkeep::{bootstrap, identity, placement, schedule_metrics, schedule_runner, state_metrics, sweep};
-use crate::upkeep::{layout, planner, removal, trends};
+use crate::upkeep::{layout, leftovers, planner, removal, split_reasons, trends};
 
 impl ClusterNode {
     /// Opens the node's storage and starts its replicas. A new node then creates or joins a cluster in the background. Until that is done,
@@ -32,8 +32,8 @@ impl ClusterNode {
         if config.node_id == 0 {
             return Err(Failure::invalid_field("node_id", "must be above 0"));
         }
-        if config.shard_count == 0 || config.shard_count > u32::from(routing::SLOT_COUNT) {
-            let range = format!("must be 1 to {}, not {}", routing::SLOT_COUNT, config.shard_count);
+        if config.shard_count == 0 || config.shard_count > SHARDS_MAX {
+            let range = format!("must be 1 to {SHARDS_MAX}, not {}", config.shard_count);
             return Err(Failure::invalid_field("shards", range));
         }
         let disk = config.machine.disk.clone();
@@ -113,6 +113,7 @@ impl ClusterNode {
             limits,
             layout: parking_lot::RwLock::default(),
             trends: parking_lot::Mutex::default(),
+            split_reasons: parking_lot::Mutex::default(),
             tasks: parking_lot::Mutex::new(JoinSet::new()),
             turns_away: AtomicBool::new(false),
         });
@@ -129,6 +130,9 @@ impl ClusterNode {
         tasks.spawn(planner::run(node.clone()));
         tasks.spawn(removal::run(node.clone()));
         tasks.spawn(trends::run(node.clone()));
+        tasks.spawn(split_reasons::watch_load(node.clone()));
+        tasks.spawn(split_reasons::watch_size(node.clone()));
+        tasks.spawn(leftovers::run(node.clone()));
         tasks.spawn(sweep::run(node.clone()));
         tasks.spawn(state_metrics::run(node.clone()));
         tasks.spawn(schedule_runner::run(node.clone()));

@@ -17,6 +17,7 @@ const ANSWER_BOUND: Duration = Duration::from_millis(800);
 /// The nodes' answers.
 pub(crate) struct Survey {
     own: StatusResponse,
+    first_shard_count: u32,
     others: BTreeMap<u64, StatusResponse>,
 }
 
@@ -30,7 +31,8 @@ impl ClusterNode {
             (answer.answering_node_id == node.node_id).then_some((node.node_id, answer))
         });
         let others = join_all(asked).await.into_iter().flatten().collect();
-        Survey { own: self.detailed_status(), others }
+        let first_shard_count = self.membership.get().map_or(0, |membership| membership.first_shard_count);
+        Survey { own: self.detailed_status(), first_shard_count, others }
     }
 }
 
@@ -65,6 +67,7 @@ impl Survey {
             Some(led) => ShardStatus {
                 lag_entries: led.lag_entries.clone(),
                 lost_voters: led.lost_voters.clone(),
+                split_reason: led.split_reason.clone(),
                 ..own.clone()
             },
             None => own.clone(),
@@ -121,6 +124,15 @@ impl Survey {
             lost_voters: led.lost_voters.iter().copied().collect(),
             learners: led.learners.iter().copied().collect(),
             is_changing: led.changing,
+            slots: led.slots.first().copied(),
+            split_reason: led.split_reason.clone(),
+            has_leftovers: led.has_leftovers,
+            lag_entries: led
+                .voters
+                .iter()
+                .map(|id| led.lag_entries.get(id).copied().unwrap_or(u64::MAX))
+                .max()
+                .unwrap_or(0),
             bytes: bytes(led),
             entries_per_second: self.load(led),
             unreached: self
@@ -132,6 +144,7 @@ impl Survey {
                 .collect(),
         };
         Observed {
+            first_shard_count: self.first_shard_count,
             nodes: self.own.nodes.iter().map(|known| (known.node_id, node(known.node_id))).collect(),
             shards: self.own.shards.iter().map(|own| (own.shard_id, self.led(own.shard_id).map(shard))).collect(),
         }

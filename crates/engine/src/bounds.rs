@@ -3,7 +3,8 @@
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 
-pub(crate) fn check_key(key: &[u8], limits: &Limits) -> Result<(), Failure> {
+/// Fails with `KEY_EMPTY` or `KEY_TOO_LARGE`.
+pub fn check_key(key: &[u8], limits: &Limits) -> Result<(), Failure> {
     if key.is_empty() {
         return Err(Failure::new(Reason::KeyEmpty, "key is empty").with("field", "key"));
     }

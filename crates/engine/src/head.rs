@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Effect, StoredHead, Table};
+use cirrus_proto::internal::v1::{Effect, OwnSlots, StoredHead, Table};
 use prost::Message;
 
 use crate::{View, effect};
@@ -28,6 +28,8 @@ pub struct ShardHead {
     pub catalog_index: u64,
     /// Number of stored values with an expiry, including expired ones.
     pub expiring_values: u64,
+    /// The shard's slots, if it has taken part in a split. Otherwise no shard map, however old, sends it the keys of another shard.
+    pub own_slots: Option<OwnSlots>,
 }
 
 impl ShardHead {
@@ -37,15 +39,15 @@ impl ShardHead {
     /// Loads the head from a shard's state. For a new shard, all its fields are 0.
     pub fn load(view: &dyn View) -> Result<ShardHead, Failure> {
         let Some(stored) = view.get(Table::Meta, Self::KEY)? else { return Ok(ShardHead::default()) };
-        let StoredHead { clock_ms, revision, catalog_index, expiring_values } =
+        let StoredHead { clock_ms, revision, catalog_index, expiring_values, own_slots } =
             StoredHead::decode(stored).map_err(|error| Failure::internal(format!("the stored head: {error}")))?;
-        Ok(ShardHead { clock_ms, revision, catalog_index, expiring_values })
+        Ok(ShardHead { clock_ms, revision, catalog_index, expiring_values, own_slots })
     }
 
     /// Returns the effect that stores the head.
     pub fn effect(&self) -> Effect {
-        let ShardHead { clock_ms, revision, catalog_index, expiring_values } = *self;
-        let stored = StoredHead { clock_ms, revision, catalog_index, expiring_values };
+        let ShardHead { clock_ms, revision, catalog_index, expiring_values, own_slots } = *self;
+        let stored = StoredHead { clock_ms, revision, catalog_index, expiring_values, own_slots };
         effect::put(Table::Meta, Bytes::from_static(Self::KEY), stored.encode_to_vec().into())
     }
 
@@ -66,7 +68,7 @@ mod tests {
     fn a_stored_head_loads_as_it_was_and_a_new_shard_starts_at_zero() {
         let mut view = MemoryView::new();
         assert_eq!(ShardHead::load(&view).unwrap(), ShardHead::default());
-        let head = ShardHead { clock_ms: 5, revision: 6, catalog_index: 7, expiring_values: 8 };
+        let head = ShardHead { clock_ms: 5, revision: 6, catalog_index: 7, expiring_values: 8, own_slots: None };
         view.apply(&[head.effect()]);
         assert_eq!(ShardHead::load(&view).unwrap(), head);
     }

@@ -1,11 +1,11 @@
 //! Finds the keys that a command touches, for routing.
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, Query, query};
 use cirrus_proto::routing;
 use cirrus_proto::v1::transact_operation::Operation;
-use cirrus_proto::v1::{SqlDatabase, TransactOperation, WriteOperation, write_operation};
+use cirrus_proto::v1::{SlotRange, SqlDatabase, TransactOperation, WriteOperation, write_operation};
 
 /// Returns every key that the command names, in order. The router must check that all belong to one shard, since the engine does not know
 /// which keys belong to which shard. For a call, these are only the keys in the request: all others that the procedure uses are checked
@@ -41,6 +41,8 @@ pub fn keys(command: &Command) -> impl Iterator<Item = &Bytes> {
             | Kind::CreateCluster(_)
             | Kind::ChangeLayout(_)
             | Kind::RequireCatalog(_)
+            | Kind::SplitShard(_)
+            | Kind::SweepLeftovers(_)
             | Kind::SweepExpired(_),
         )
         | None => (None, None, None),
@@ -74,6 +76,38 @@ pub fn databases(command: &Command) -> impl Iterator<Item = &SqlDatabase> {
 /// Returns the part of the command's first key that determines its shard; `None` for a command without keys.
 pub fn routing_key(command: &Command) -> Option<&[u8]> {
     keys(command).next().map(|key| routing::routing_key(key))
+}
+
+/// Returns the slots that a shard must have to evaluate the command.
+pub fn slots_of_command(command: &Command) -> impl Iterator<Item = SlotRange> {
+    let stated = match &command.kind {
+        Some(Kind::RequireCatalog(request)) => request.slots,
+        Some(Kind::RunSchedule(request)) => request.slots,
+        _ => None,
+    };
+    let of_users = databases(command).map(|database| SlotRange::of_user(&database.user));
+    keys(command).map(|key| SlotRange::of_key(key)).chain(of_users).chain(stated)
+}
+
+/// Returns the slots that a shard must have to answer the query. A call's other keys are checked while it runs.
+pub fn slots_of_query(query: &Query) -> Option<SlotRange> {
+    let of_database = |database: &Option<SqlDatabase>| Some(SlotRange::of_user(&database.as_ref()?.user));
+    match query.kind.as_ref()? {
+        query::Kind::Get(request) => Some(SlotRange::of_key(&request.key)),
+        query::Kind::Call(request) => Some(SlotRange::of_key(&request.key)),
+        query::Kind::SqlQuery(request) => of_database(&request.database),
+        query::Kind::SqlDescribe(request) => of_database(&request.database),
+        query::Kind::Scan(request) => request.slots,
+        query::Kind::SqlList(request) => request.slots,
+        query::Kind::ScheduleProgress(request) => request.slots,
+        query::Kind::ListLibraries(_)
+        | query::Kind::GetLibrary(_)
+        | query::Kind::ListLibraryVersions(_)
+        | query::Kind::ListSchedules(_)
+        | query::Kind::SqlGetSchema(_)
+        | query::Kind::SqlListSchemas(_)
+        | query::Kind::SqlGetSphivedbSettings(_) => None,
+    }
 }
 
 fn write_key(operation: &WriteOperation) -> Option<&Bytes> {

@@ -65,6 +65,9 @@ pub fn shard_scan(
     let mut failed = None;
     let end = (!request.end.is_empty()).then_some(&request.end[..]);
     view.scan(Table::Data, &request.start, end, &mut |key, stored| {
+        if request.slots.is_some_and(|slots| !slots.has_key(key)) {
+            return ControlFlow::Continue(());
+        }
         page.add(key, stored, &is_over).unwrap_or_else(|failure| {
             failed = Some(failure);
             ControlFlow::Break(())

@@ -103,6 +103,8 @@ pub fn request_id(command: &Command) -> Option<&RequestId> {
         | Kind::CreateCluster(_)
         | Kind::ChangeLayout(_)
         | Kind::RequireCatalog(_)
+        | Kind::SplitShard(_)
+        | Kind::SweepLeftovers(_)
         | Kind::SweepExpired(_)
         | Kind::RunSchedule(_)
         | Kind::SqlUpgrade(_) => None,
@@ -324,6 +326,8 @@ fn fingerprint(command: &Command) -> [u8; 32] {
             | Kind::CreateCluster(_)
             | Kind::ChangeLayout(_)
             | Kind::RequireCatalog(_)
+            | Kind::SplitShard(_)
+            | Kind::SweepLeftovers(_)
             | Kind::SweepExpired(_)
             | Kind::RunSchedule(_)
             | Kind::SqlUpgrade(_),

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{Effect, Table};
+use cirrus_proto::internal::v1::{Effect, OwnSlots, Table};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 
@@ -164,6 +164,9 @@ impl<'v> Transaction<'v> {
     ) -> Result<(), Failure> {
         let mut failed = None;
         self.scan_table(Table::Data, start, end, &mut |key, stored| {
+            if self.head.own_slots.is_some_and(|own| own.has_leftovers && !own.range().has_key(key)) {
+                return ControlFlow::Continue(());
+            }
             let live = decode_header(stored).map(|header| !self.expiry.has_passed(header.expires_at_ms));
             match live.and_then(|live| live.then(|| decode_value(stored)).transpose()) {
                 Ok(Some(value)) => visit(key, value),
@@ -247,7 +250,7 @@ impl<'v> Transaction<'v> {
         Ok(())
     }
 
-    /// Removes an expired value. Does not check the write-set limit, since a sweep stops before its write set grows too large.
+    /// Removes a value in a sweep. Does not check the write-set limit, since a sweep stops before its write set grows too large.
     pub(crate) fn sweep_value(&mut self, key: Bytes, expired: &Value) {
         self.write_unlimited(Table::Data, key.clone(), None);
         self.move_expiry(&key, expired.expires_at_ms, 0);
@@ -258,6 +261,10 @@ impl<'v> Transaction<'v> {
     pub(crate) fn write_unlimited(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
         let written = self.writes.write(table, key, value, usize::MAX);
         debug_assert!(written.is_ok(), "no write set holds more than usize::MAX bytes");
+    }
+
+    pub(crate) fn set_own_slots(&mut self, own: OwnSlots) {
+        self.head.own_slots = Some(own);
     }
 
     pub(crate) fn set_admitted(&mut self, admitted: Admitted) {

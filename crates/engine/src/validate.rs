@@ -103,6 +103,8 @@ pub fn validate(command: &Command, limits: &Limits) -> Result<(), Failure> {
         }
         Some(
             Kind::SweepExpired(_)
+            | Kind::SplitShard(_)
+            | Kind::SweepLeftovers(_)
             | Kind::RegisterNode(_)
             | Kind::CreateCluster(_)
             | Kind::ChangeLayout(_)

@@ -6,7 +6,7 @@ mod scheduled;
 use std::sync::Arc;
 
 use cirrus_engine::sessions::{self, Admission};
-use cirrus_engine::{Transaction, evaluate, has_sql};
+use cirrus_engine::{Transaction, evaluate, has_sql, split};
 use cirrus_procedures::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
@@ -94,6 +94,9 @@ impl ShardEvaluator {
                 return Ok(Evaluated { procedure, ..evaluated(reply::Kind::Call(response)) });
             }
             Kind::RunSchedule(request) => return self.run_schedule(request, transaction, place),
+            Kind::SweepLeftovers(_) => {
+                reply::Kind::Sweep(split::sweep_leftovers(transaction, cirrus_sql::slot_of_key)?)
+            }
             Kind::Batch(request) if has_sql(request) => self.sql.batch(request, transaction)?,
             Kind::SqlExecute(command) => self.sql.execute(command, transaction)?,
             Kind::SqlRemove(command) => self.sql.remove(command, transaction)?,
@@ -167,6 +170,7 @@ impl Evaluator for ShardEvaluator {
                 | Kind::SqlImport(_)
                 | Kind::SqlUpgrade(_)
                 | Kind::SqlPutSchema(_)
+                | Kind::SweepLeftovers(_)
                 | Kind::UploadLibrary(_),
             ) => true,
             _ => false,

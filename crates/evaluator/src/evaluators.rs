@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use cirrus_engine::Transaction;
 use cirrus_engine::sessions::{self, Admission};
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, FollowLocalLogsResponse, Query, QueryResult};
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::v1::{
     CallRequest, FollowLogsRequest, RunningCall, SqlQueryStreamRequest, SqlQueryStreamResponse, SuspendedProcedure,
 };
+use cirrus_proto::{Failure, ShardMap};
 use cirrus_replication::{Evaluator, Replication, Shard};
 use futures::stream::{self, Stream, StreamExt as _};
 use tokio::time::Instant;
@@ -156,8 +156,8 @@ impl Evaluators {
     }
 
     /// Returns the calls that are running now.
-    pub fn running(&self, shard_count: u32) -> Vec<RunningCall> {
-        self.controls.running(self.settings.node_id, shard_count)
+    pub fn running(&self, map: &ShardMap) -> Vec<RunningCall> {
+        self.controls.running(self.settings.node_id, map)
     }
 
     /// Kills a call. Returns false if it has already ended.

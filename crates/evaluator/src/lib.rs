@@ -25,4 +25,4 @@ mod token_bucket;
 pub use calls::{CallId, LogSettings, last_of};
 pub use evaluators::{EvaluatorSettings, Evaluators};
 pub use governor::SuspensionSettings;
-pub use reads::{await_consistency, export_database};
+pub use reads::{await_consistency, check_user, export_database};

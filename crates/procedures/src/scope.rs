@@ -1,6 +1,7 @@
 //! Decides which keys a call may access.
 
-use cirrus_proto::routing::{key_of_user, routing_key, shard_of_key};
+use cirrus_proto::routing::{key_of_user, routing_key};
+use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason};
 
 /// Decides which keys a call may access: only those of its shard.
@@ -28,39 +29,33 @@ impl<F: Fn(&[u8]) -> Result<(), Failure>> KeyScope for F {
 #[derive(Clone, Copy, Debug)]
 pub struct ShardScope<'a> {
     shard_id: u32,
-    shard_count: u32,
+    slots: SlotRange,
     /// The call's routing key, which is the part of its key that determines the shard; `None` if that is another shard. Most keys that a
     /// call uses have the same routing key, so they need no further check.
     routing_key: Option<&'a [u8]>,
 }
 
 impl<'a> ShardScope<'a> {
-    /// Allows the keys of shard `shard_id` (counted from 1) in a cluster with `shard_count` data shards. `key` is the call's key.
-    pub fn new(shard_id: u32, shard_count: u32, key: &'a [u8]) -> Self {
-        let is_home = shard_of_key(key, shard_count) == shard_id;
-        ShardScope { shard_id, shard_count, routing_key: is_home.then(|| routing_key(key)) }
+    /// Allows the keys of shard `shard_id`, which has these slots. `key` is the call's key.
+    pub fn new(shard_id: u32, slots: SlotRange, key: &'a [u8]) -> Self {
+        ShardScope { shard_id, slots, routing_key: slots.has_key(key).then(|| routing_key(key)) }
     }
 }
 
 impl KeyScope for ShardScope<'_> {
     fn check(&self, key: &[u8]) -> Result<(), Failure> {
-        if self.routing_key == Some(routing_key(key)) {
-            return Ok(());
-        }
-        let shard = shard_of_key(key, self.shard_count);
-        if shard == self.shard_id {
+        if self.routing_key == Some(routing_key(key)) || self.slots.has_key(key) {
             return Ok(());
         }
         let (key, tag) = (String::from_utf8_lossy(key), String::from_utf8_lossy(routing_key(key)));
         Err(Failure::new(
             Reason::CrossShard,
             format!(
-                "key {key:?} is in shard {shard} (by {tag:?}), the call runs in shard {}; give keys that belong \
+                "key {key:?} is in another shard (by {tag:?}), the call runs in shard {}; give keys that belong \
                  together one {{tag}}",
                 self.shard_id
             ),
         )
-        .with("key", key)
-        .with("shard", shard))
+        .with("key", key))
     }
 }

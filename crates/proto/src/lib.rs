@@ -22,6 +22,8 @@ pub mod reason;
 mod request_shape;
 pub mod routing;
 pub mod settings;
+mod shard_map;
+mod slots;
 pub mod status;
 mod unsent;
 pub mod value;
@@ -30,6 +32,7 @@ pub use counted::counted;
 pub use failure::Failure;
 pub use reason::{Advice, PROCEDURE_CODES, Reason, code_name};
 pub use request_shape::{check_link_message, expect_operations};
+pub use shard_map::{SHARDS_MAX, ShardMap};
 pub use unsent::was_never_sent;
 
 /// The public API, package `cirrus.v1`.

@@ -32,12 +32,12 @@ pub fn shard_of_slot(slot: u16, shard_count: u32) -> u32 {
     u32::from(slot) * shard_count / u32::from(SLOT_COUNT) + 1
 }
 
-/// Returns the shard that holds a key.
+/// Returns the shard that holds a key in a new cluster. After a split, only a [`ShardMap`](crate::ShardMap) knows.
 pub fn shard_of_key(key: &[u8], shard_count: u32) -> u32 {
     shard_of_slot(slot(key), shard_count)
 }
 
-/// Returns the first and the last slot of a data shard.
+/// Returns the first and the last slot of a data shard in a new cluster.
 pub fn slots_of_shard(shard_id: u32, shard_count: u32) -> (u16, u16) {
     let first = |shard: u32| (shard * u32::from(SLOT_COUNT)).div_ceil(shard_count);
     (first(shard_id - 1) as u16, (first(shard_id) - 1) as u16)

@@ -42,6 +42,20 @@ pub const TRANSFER_MIB_PER_SECOND: Definition = Definition {
     default: Some(64),
     meaning: "rate at which each node copies data to new replicas",
 };
+/// The size above which a shard is split.
+pub const SPLIT_MIB: Definition = Definition {
+    name: "split_mib",
+    range: 0..=1 << 20,
+    default: Some(2048),
+    meaning: "size above which a shard splits; 0: never",
+};
+/// The share of its time above which a shard that evaluates commands is split.
+pub const SPLIT_BUSY_PERCENT: Definition = Definition {
+    name: "split_busy_percent",
+    range: 0..=100,
+    default: Some(70),
+    meaning: "load above which a shard splits; 0: never",
+};
 const VALUE_BYTES: Definition = Definition {
     name: "limits.value_bytes",
     range: 1024..=BYTES_MAX,
@@ -63,11 +77,13 @@ const LIBRARY_BYTES: Definition = Definition {
 };
 
 /// All settings.
-pub static ALL: [Definition; 7] = [
+pub static ALL: [Definition; 9] = [
     REPLICATION_FACTOR,
     REPLACE_AFTER_SECONDS,
     MOVES_MAX,
     TRANSFER_MIB_PER_SECOND,
+    SPLIT_MIB,
+    SPLIT_BUSY_PERCENT,
     VALUE_BYTES,
     WRITE_SET_BYTES,
     LIBRARY_BYTES,

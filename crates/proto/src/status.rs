@@ -81,6 +81,8 @@ pub fn to_json(status: &StatusResponse) -> Value {
             "changing": shard.changing,
             "lag_entries": shard.lag_entries,
             "entries_per_second": shard.entries_per_second,
+            "split_reason": shard.split_reason,
+            "has_leftovers": shard.has_leftovers,
             "role": shard.role,
             "problem": shard.problem,
             "applied_index": shard.applied_index,

@@ -17,9 +17,10 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use cirrus_engine::{Overlay, ShardHead, Transaction, View};
+use cirrus_engine::{Overlay, ShardHead, Transaction, View, split};
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1 as pb;
+use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Reply};
 use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{Failure, Reason};
@@ -115,6 +116,8 @@ pub(crate) struct Leadership {
     pub(crate) sequence: u64,
     /// Number of proposals in flight.
     pub(crate) in_flight: usize,
+    /// The sequence number of the last proposal that splits the shard.
+    pub(crate) split_sequence: Option<u64>,
     /// Whether a proposal has failed to take effect. If so, no command is evaluated until all other proposals in flight have ended.
     pub(crate) broken: bool,
 }
@@ -124,6 +127,9 @@ pub(crate) struct Batch {
     pub(crate) effects: Vec<pb::Effect>,
     pub(crate) provenance: Vec<pb::Provenance>,
     pub(crate) replies: Vec<PendingReply>,
+    /// The shard's slots, if the last command has changed them, and the new shard's head if that command was a split.
+    pub(crate) own_slots: Option<pb::OwnSlots>,
+    pub(crate) new_shard_head: Option<pb::Effect>,
     bytes: usize,
     /// The latest expiry time that a command has checked and found to have passed.
     expiry_ms: u64,
@@ -286,7 +292,8 @@ impl<E: Evaluator> Bench<E> {
         let mut batch = Batch::new();
         leading.head.advance_to(self.clock.now());
         let catalog_index = leading.head.catalog_index;
-        while batch.replies.len() < BATCH_COMMANDS_MAX && batch.bytes < BATCH_BYTES_TARGET {
+        while batch.replies.len() < BATCH_COMMANDS_MAX && batch.bytes < BATCH_BYTES_TARGET && batch.own_slots.is_none()
+        {
             // All replies of a batch wait until the whole batch is applied. End the batch after some time, so that slow commands do not
             // delay the replies to earlier ones.
             let target = if place == Place::Shared { SHARED_TIME_TARGET } else { OWN_TIME_TARGET };
@@ -366,13 +373,20 @@ impl<E: Evaluator> Bench<E> {
         let Some(evaluator) = &mut self.evaluator else {
             return Err(Failure::internal("a batch began without an evaluator").into());
         };
-        let evaluated = evaluator.evaluate(&envelope.command, &mut transaction, place);
+        let checked = split::check_slots(&envelope.command, &mut transaction).map_err(Stopped::from);
+        let evaluated = checked.and_then(|()| evaluator.evaluate(&envelope.command, &mut transaction, place));
         if memory.needs_disk() {
             return Err(Stopped::TooLong);
         }
         batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
         let evaluated = evaluated?;
         let (effects, head) = transaction.finish();
+        if head.own_slots != leading.head.own_slots {
+            if let Some(Kind::SplitShard(request)) = &envelope.command.kind {
+                batch.new_shard_head = Some(split::new_head(request, head)?.effect());
+            }
+            batch.own_slots = head.own_slots;
+        }
         leading.head = head;
         if let Some((procedure, library_version)) = evaluated.procedure {
             let effect_count = effects.len() as u32;
@@ -391,6 +405,8 @@ impl Batch {
             effects: Vec::new(),
             provenance: Vec::new(),
             replies: Vec::new(),
+            own_slots: None,
+            new_shard_head: None,
             bytes: 0,
             expiry_ms: 0,
             evaluated_in: Duration::ZERO,

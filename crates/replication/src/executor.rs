@@ -33,8 +33,10 @@ use tokio::time::Instant;
 
 use crate::clock::ShardClock;
 use crate::evaluation::{Batch, Evaluation, Evaluator, Leadership, Lost, PendingReply, Turn};
+use crate::load::Load;
 use crate::mailbox::{Envelope, Executed, Inbox, Mailbox, Message, Settlement};
 use crate::sleep::Sleep;
+use crate::split::Splits;
 use crate::state_machine::read_fence;
 use crate::state_view::StateView;
 use crate::types::{ApplyOutcome, Completion, Group, ProposalBytes, WriteResult};
@@ -47,6 +49,8 @@ pub(crate) struct Executor<E> {
     pub(crate) shard_id: u32,
     pub(crate) group: Group,
     pub(crate) sleep: Arc<Sleep>,
+    pub(crate) splits: Arc<Splits>,
+    pub(crate) load: Arc<Load>,
     pub(crate) state: Arc<ShardState>,
     pub(crate) clock: Arc<ShardClock>,
     pub(crate) evaluation: Evaluation<E>,
@@ -130,6 +134,7 @@ impl<E: Evaluator> Executor<E> {
                     overlay: Overlay::new(),
                     sequence,
                     in_flight: 0,
+                    split_sequence: None,
                     broken: false,
                 })
             }
@@ -145,6 +150,9 @@ impl<E: Evaluator> Executor<E> {
         match outcome {
             Settlement::Applied => leading.overlay.settle(sequence),
             Settlement::Rejected | Settlement::Unknown => leading.broken = true,
+        }
+        if leading.split_sequence == Some(sequence) && outcome != Settlement::Unknown {
+            self.splits.set_proposed_in(None);
         }
         if leading.broken && leading.in_flight == 0 { self.begin(leading.term) } else { Some(leading) }
     }
@@ -174,7 +182,10 @@ impl<E: Evaluator> Executor<E> {
         mut leading: Leadership,
         mut waiting: VecDeque<Envelope>,
     ) -> Result<(Option<Leadership>, VecDeque<Envelope>), Lost> {
-        while !waiting.is_empty() && !leading.broken && leading.in_flight < IN_FLIGHT_MAX {
+        while !leading.broken
+            && leading.in_flight < IN_FLIGHT_MAX
+            && let Some(first) = waiting.front().map(|first| first.command.clone())
+        {
             let turn = Turn { leading, waiting };
             let (turn, batch) = self.evaluation.evaluate(turn).await?;
             Turn { leading, waiting } = turn;
@@ -183,6 +194,7 @@ impl<E: Evaluator> Executor<E> {
             }
             self.meters.batch_commands.record(batch.replies.len() as f64);
             self.meters.evaluate_seconds.record(batch.evaluated_in.as_secs_f64());
+            self.load.record(&first, batch.evaluated_in);
             self.sleep.wake().await;
             self.propose(&mut leading, batch).await;
         }
@@ -191,7 +203,12 @@ impl<E: Evaluator> Executor<E> {
 
     async fn propose(&mut self, leading: &mut Leadership, batch: Batch) {
         let (term, sequence) = (leading.term, leading.sequence + 1);
-        let proposal = pb::Proposal { term, sequence, effects: batch.effects, provenance: batch.provenance };
+        let Batch { effects, provenance, own_slots, new_shard_head, .. } = batch;
+        if new_shard_head.is_some() {
+            leading.split_sequence = Some(sequence);
+            self.splits.set_proposed_in(Some(term));
+        }
+        let proposal = pb::Proposal { term, sequence, effects, provenance, own_slots, new_shard_head };
         for pending in &batch.replies {
             tracing::debug!(parent: &pending.span, sequence, "propose");
         }

@@ -123,8 +123,10 @@ impl Followers {
                 tokio::time::sleep(LOW_DISK_DELAY).await;
             }
             let _place = self.transfers.acquire().await.map_err(|error| error.to_string())?;
-            let (meta, files) = snapshot.snapshot.files(snapshot.meta).await.map_err(|error| error.to_string())?;
-            snapshot_transfer::send(links, node, target, vote, meta, files).await
+            let (meta, files) =
+                snapshot.snapshot.clone().files(snapshot.meta).await.map_err(|error| error.to_string())?;
+            let last_split = snapshot.snapshot.last_split().await.map_err(|error| error.to_string())?;
+            snapshot_transfer::send(links, node, target, vote, meta, last_split, files).await
         };
         tokio::select! {
             sent = transfer => sent.map_err(|problem| {

@@ -87,6 +87,9 @@ impl Groups {
         let Target { shard_id, replica_id } = asked;
         if let Some(shard) = self.get(shard_id) {
             return match shard.replica_id().cmp(&replica_id) {
+                std::cmp::Ordering::Equal if !shard.takes_part() => {
+                    Found::NotHere("the replica has stopped".to_owned())
+                }
                 std::cmp::Ordering::Equal => Found::Here(shard),
                 std::cmp::Ordering::Greater => Found::Gone,
                 std::cmp::Ordering::Less => {
@@ -111,6 +114,11 @@ impl Groups {
             let _ = self.wanted.try_send(WantedReplica(asked));
         }
         Found::NotHere(format!("replica {replica_id} of shard {shard_id} does not run here"))
+    }
+
+    /// Whether starting this replica would replace no other.
+    pub(crate) fn has_room_for(&self, replica: Target) -> bool {
+        [0, replica.replica_id].contains(&self.log.replica_id(replica.shard_id))
     }
 
     pub(crate) fn has_log_failed(&self) -> bool {

@@ -40,6 +40,10 @@ impl Leaders {
         self.reported.lock().insert(node.node_id, (node.clone(), terms));
     }
 
+    pub(crate) fn expect(&self, shard_id: u32) {
+        self.claimed.lock().insert(shard_id, Instant::now());
+    }
+
     pub(crate) fn last_claimed(&self, shard_id: u32) -> Option<Instant> {
         self.claimed.lock().get(&shard_id).copied()
     }

@@ -26,24 +26,30 @@ const LENGTH: Duration = Duration::from_millis(150);
 /// Both sides of the lease, for one replica.
 pub(crate) struct Lease {
     /// When the last message from a leader arrived, or else when the replica started.
-    renewed: Mutex<Instant>,
+    renewed: Mutex<Option<Instant>>,
 }
 
 impl Lease {
-    pub(crate) fn new() -> Arc<Lease> {
-        Arc::new(Lease { renewed: Mutex::new(Instant::now()) })
+    /// Unless the replica `is_new`, it may have granted a lease just before it started.
+    pub(crate) fn new(is_new: bool) -> Arc<Lease> {
+        Arc::new(Lease { renewed: Mutex::new((!is_new).then(Instant::now)) })
     }
 
     /// Records a message from a leader. Call this before the group sees the message.
     pub(crate) fn renew(&self) {
         let mut renewed = self.renewed.lock();
-        *renewed = Instant::now();
+        *renewed = Some(Instant::now());
+    }
+
+    /// Returns when the last message from a leader arrived, or else when the replica started.
+    pub(crate) fn renewed(&self) -> Option<Instant> {
+        *self.renewed.lock()
     }
 
     /// Waits until no leader can read because of the messages that have arrived so far. Allows for clocks whose rates differ by a tenth.
     pub(crate) async fn expired(&self) {
-        let ends = *self.renewed.lock() + LENGTH * 11 / 10;
-        tokio::time::sleep_until(ends).await;
+        let Some(renewed) = self.renewed() else { return };
+        tokio::time::sleep_until(renewed + LENGTH * 11 / 10).await;
     }
 
     /// Returns once the lease proves that this node leads, and all committed entries are applied. Renews a lease that has run out.

@@ -97,9 +97,8 @@ impl Shard {
     /// # Errors
     /// INVALID_FIELD if the node has no suitable learner; NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
     pub async fn promote(&self, node_id: u64, bound: Duration) -> Result<(), Failure> {
-        let members = self.members();
-        let voters = voters_after(&members, node_id, Some(self.learner_on(&members, node_id)?));
-        self.change_members(voters, bound).await
+        // The node succeeds itself.
+        self.demote(node_id, Some(node_id), bound).await
     }
 
     /// Makes a node's voter a learner. If there is a `successor`, its learner becomes a voter in the same change. Only the leader can do
@@ -272,10 +271,14 @@ impl Shard {
     }
 
     /// Whether this replica is a voter, and the change that made it one is complete. Until then, the shard may still need the votes of the
-    /// replica that this one replaces.
+    /// replica that this one replaces. An empty replica does not count: it knows the members before it has installed their snapshot.
     pub fn is_established(&self) -> bool {
         let server = self.group().server_metrics();
-        votes_in_all(server.borrow_watched().membership_config.membership().get_joint_config(), self.replica_id())
+        self.applied_next() > 0
+            && votes_in_all(
+                server.borrow_watched().membership_config.membership().get_joint_config(),
+                self.replica_id(),
+            )
     }
 
     pub(crate) fn has_no_other_voter(&self) -> bool {

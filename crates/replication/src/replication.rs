@@ -88,8 +88,8 @@ pub struct Replication {
     restarts: Mutex<HashMap<u32, Vec<Instant>>>,
     /// The shards whose replicas were removed, but may still have files.
     undeleted: Mutex<BTreeSet<u32>>,
-    /// Held while a replica is being started, so that no replica is started twice. Several shards share each lock.
-    beginning: [tokio::sync::Mutex<()>; 16],
+    /// Held while a replica is being started, so that no replica is started twice. A parent may wait for its child's lock.
+    beginning: Mutex<HashMap<u32, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 /// A replica that this node should start, usually because a leader already sends it entries.
@@ -319,8 +319,9 @@ impl Replication {
     }
 
     /// Waits until nobody else starts or removes the shard's replica.
-    async fn lock_replica(&self, shard_id: u32) -> tokio::sync::MutexGuard<'_, ()> {
-        self.beginning[shard_id as usize % self.beginning.len()].lock().await
+    async fn lock_replica(&self, shard_id: u32) -> tokio::sync::OwnedMutexGuard<()> {
+        let lock = self.beginning.lock().entry(shard_id).or_default().clone();
+        lock.lock_owned().await
     }
 
     fn state_of(&self, shard_id: u32) -> PathBuf {
@@ -412,6 +413,7 @@ fn describe_metrics() {
     metrics::describe_counter!("cirrus_proposals_skipped_total", "Proposals of deposed leaders that were skipped");
     metrics::describe_counter!("cirrus_replicas_lost_total", "Replicas whose files were unusable");
     metrics::describe_counter!("cirrus_replicas_removed_total", "Replicas that were deleted after a move");
+    metrics::describe_counter!("cirrus_splits_total", "Replicas of new shards that were split off");
     metrics::describe_counter!("cirrus_early_elections_total", "Attempts to replace a leader whose process had ended");
 }
 
@@ -451,5 +453,6 @@ mod begin;
 mod hand_over;
 mod install;
 mod remove;
+mod split;
 #[cfg(test)]
 mod tests;

@@ -117,11 +117,19 @@ async fn read<R: AsyncRead + Unpin>(
     Ok(())
 }
 
-/// Whether this node must refuse a request's entries for its replica of a shard, because its disk is nearly full.
-fn refuses_entries(peers: &Peers, groups: &Groups, shard_id: u32, request: &AppendRequest) -> bool {
-    let is_needed =
-        || groups.get(shard_id).is_some_and(|shard| peers.is_majority_short_of_space(&shard.report().voters));
-    peers.space().refuses_entries(entry_bytes(request) as u64, is_needed)
+/// Checks that this node's replica may take a request's entries. After a refusal, the leader opens the stream again.
+fn check_entries(peers: &Peers, groups: &Groups, target: Target, request: &AppendRequest) -> Result<(), String> {
+    let shard = groups.get(target.shard_id);
+    let is_needed = || shard.as_ref().is_some_and(|shard| peers.is_majority_short_of_space(&shard.report().voters));
+    if peers.space().refuses_entries(entry_bytes(request) as u64, is_needed) {
+        return Err("the disk is nearly full".to_owned());
+    }
+    // A request with an absurd term is refused later, and must have no effect here.
+    let is_meant = |shard: &Arc<Shard>| {
+        shard.replica_id() == target.replica_id
+            && request.vote.leader_id().term.saturating_sub(shard.term()) <= TERM_AHEAD_MAX
+    };
+    shard.filter(is_meant).map_or(Ok(()), |shard| shard.check_history(request))
 }
 
 /// A request on an append stream.
@@ -176,10 +184,9 @@ impl Exchange {
             Err(error) => return self.answer(Body::Failed(error.to_string())).await,
         };
         let call_id = self.call_id;
-        // The leader opens the stream again, and sends the entries once there is space.
-        if refuses_entries(peers, groups, self.target.shard_id, &request.request) {
+        if let Err(problem) = check_entries(peers, groups, self.target, &request.request) {
             appends.remove(&call_id);
-            return self.answer(Body::Failed("the disk is nearly full".to_owned())).await;
+            return self.answer(Body::Failed(problem)).await;
         }
         let term = request.request.vote.leader_id().term;
         let stream = match appends.get(&call_id) {
@@ -212,8 +219,9 @@ impl Exchange {
     async fn answer_one(self, groups: Arc<Groups>, body: Body) {
         // A leader that hands over its leadership has given up its lease.
         let challenges_leader = matches!(&body, Body::Vote(request) if !request.leader_transfer);
-        // Of these requests, only a leader's heartbeat may start a new replica.
-        let answer = match self.replica(&groups, matches!(body, Body::Heartbeat(_))) {
+        // A candidate may start a replica, too. A new shard may need the vote of one whose parent has passed the split by a snapshot.
+        let may_begin = matches!(body, Body::Heartbeat(_)) || challenges_leader && groups.has_room_for(self.target);
+        let answer = match self.replica(&groups, may_begin) {
             Ok(_) if challenges_leader && !groups.may_vote() => {
                 Body::Failed("this node restarted a moment ago and does not vote yet".to_owned())
             }
@@ -268,6 +276,7 @@ async fn answer_one(shard: &Shard, body: Body) -> Result<Body, String> {
     match body {
         Body::Heartbeat(request) => {
             let request = append_from_pb(request).map_err(text)?;
+            shard.check_history(&request)?;
             let previous = request.prev_log_id;
             let last = request.entries.last().map(|entry| entry.log_id).or(previous);
             shard.lease().renew();

@@ -1,6 +1,8 @@
 //! A shard's replica on this node: its group, its state and its executor.
 
+mod divergence;
 mod leadership;
+mod reads;
 mod report;
 mod space;
 mod submitted;
@@ -11,8 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cirrus_machine::threads;
-use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Leadership, SweepExpired};
+use cirrus_proto::internal::v1::{Command, Leadership, OwnSlots};
 use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{NodeLog, ShardLog, ShardState, create_directory};
@@ -31,12 +32,14 @@ use crate::followers::Followers;
 use crate::leader_contact::announce;
 use crate::lease::Lease;
 use crate::links::Links;
+use crate::load::Load;
 use crate::log::LogStore;
 use crate::mailbox::{CommandResult, Envelope, Mailbox, Message};
 use crate::network::NetworkFactory;
 use crate::node::Node;
-use crate::read_index::{LedShard, ReadIndex, no_quorum};
+use crate::read_index::{LedShard, ReadIndex};
 use crate::sleep::Sleep;
+use crate::split::Splits;
 use crate::state_hash::ApplyStops;
 use crate::state_machine::StateMachine;
 use crate::state_view::StateView;
@@ -61,6 +64,8 @@ pub struct Shard {
     followers: Arc<Followers>,
     lease: Arc<Lease>,
     sleep: Arc<Sleep>,
+    splits: Arc<Splits>,
+    load: Arc<Load>,
     reads: Arc<ReadIndex>,
     applied: Arc<AppliedIndex>,
     apply_stops: Arc<ApplyStops>,
@@ -70,6 +75,8 @@ pub struct Shard {
     resigned: AtomicBool,
     /// Whether the group is being stopped only to be started again.
     restarting: AtomicBool,
+    /// Whether a leader has contradicted the committed entries.
+    diverged: AtomicBool,
     executor: parking_lot::Mutex<Option<tokio::task::JoinHandle<()>>>,
 }
 
@@ -122,20 +129,27 @@ impl Shard {
         state: Arc<ShardState>,
         snapshots: PathBuf,
         make_evaluator: Make<Box<dyn Evaluator>>,
+        lease: Arc<Lease>,
+        splits: Arc<Splits>,
     ) -> Result<Arc<Shard>, Failure> {
         create_directory(&**state.disk(), &snapshots).map_err(Failure::internal)?;
         let applied = Arc::new(AppliedIndex::default());
         let apply_stops = Arc::new(ApplyStops::default());
-        let state_machine =
-            StateMachine::open(shard_id, state.clone(), snapshots, applied.clone(), apply_stops.clone())
-                .map_err(|error| Failure::internal(format!("shard {shard_id}: {error}")))?;
+        let state_machine = StateMachine::open(
+            shard_id,
+            state.clone(),
+            snapshots,
+            applied.clone(),
+            apply_stops.clone(),
+            splits.clone(),
+        )
+        .map_err(|error| Failure::internal(format!("shard {shard_id}: {error}")))?;
         let log = context.log.shard(shard_id);
         let replica_id = log.replica_id();
         let log_store = LogStore::new(log.clone(), state.clone(), context.completions.clone());
         let config =
             context.timing.raft_config(shard_id).map_err(|error| Failure::invalid_field("replication", error))?;
         let followers = Followers::new(shard_id, log.clone(), context.transfers.clone());
-        let lease = Lease::new();
         let network = NetworkFactory {
             shard_id,
             lease: lease.clone(),
@@ -148,7 +162,10 @@ impl Shard {
         let (mailbox, inbox) = Mailbox::new(context.limits.get().mailbox_commands);
         let clock = ShardClock::new(context.links.peers().clock().clone());
         let sleep = Sleep::new(group.clone(), context.timing.clone());
+        let load = Arc::new(Load::default());
         let executor = Executor {
+            splits: splits.clone(),
+            load: load.clone(),
             sleep: sleep.clone(),
             shard_id,
             clock: clock.clone(),
@@ -195,12 +212,15 @@ impl Shard {
             followers,
             lease,
             sleep,
+            splits,
+            load,
             reads: context.reads.clone(),
             applied,
             apply_stops,
             leader,
             stopping: AtomicBool::new(false),
             resigned: AtomicBool::new(false),
+            diverged: AtomicBool::new(false),
             restarting: AtomicBool::new(false),
             executor: parking_lot::Mutex::new(Some(tokio::spawn(executor.run()))),
         }))
@@ -257,6 +277,19 @@ impl Shard {
     /// Returns the newest state in the form that the engine reads. Each single read or scan is consistent.
     pub fn view(&self) -> StateView<'_> {
         StateView(&self.state)
+    }
+
+    /// Returns the shard's slots, if it has taken part in a split. They only ever shrink, so a reader checks them after it has read.
+    ///
+    /// # Errors
+    /// INTERNAL if the state is unreadable.
+    pub fn own_slots(&self) -> Result<Option<OwnSlots>, Failure> {
+        self.splits.own_slots(&self.state)
+    }
+
+    /// Returns the time that this replica spends on commands while it leads.
+    pub fn load(&self) -> &Load {
+        &self.load
     }
 
     /// Returns the shard's clock.
@@ -334,59 +367,6 @@ impl Shard {
         result.map_err(|failure| if failure.reason == Reason::NotLeader { self.elsewhere() } else { failure })
     }
 
-    /// Returns once reads of [`Shard::view`] are linearizable.
-    ///
-    /// # Errors
-    /// NOT_LEADER, NO_LEADER (no quorum), MAILBOX_FULL, DEADLINE_EXCEEDED.
-    pub async fn read_barrier(&self, deadline: Instant) -> Result<(), Failure> {
-        self.bounded_read(deadline, self.reads.barrier(self.id)).await
-    }
-
-    /// Returns once the leader's lease covers reads. This is cheaper than [`Shard::read_barrier`], but relies on clocks that run at the
-    /// same rate.
-    ///
-    /// # Errors
-    /// Like [`Shard::read_barrier`].
-    pub async fn lease_barrier(&self, deadline: Instant) -> Result<(), Failure> {
-        // Only the group's own heartbeats renew the lease.
-        self.sleep.stay_awake();
-        let confirmed = self.lease.confirm(self.id, &self.group, &self.applied);
-        self.bounded_read(deadline, confirmed).await
-    }
-
-    /// Stores the shard's clock, so that later leaders agree about which values have expired. This replica must lead.
-    ///
-    /// # Errors
-    /// Like [`Shard::execute`], but never OUTCOME_UNKNOWN, since the caller only reads.
-    pub async fn store_clock(&self, deadline: Instant) -> Result<(), Failure> {
-        // A sweep removes expired values, and every change to the state also stores the clock. If many reads wait at the same time, their
-        // commands share one log entry.
-        let sweep = Command { kind: Some(Kind::SweepExpired(SweepExpired { limit: 1 })) };
-        match self.execute(sweep, deadline).await {
-            Ok(_) => Ok(()),
-            Err(failure) if failure.reason == Reason::OutcomeUnknown => Err(no_quorum(self.id)),
-            Err(failure) => Err(failure),
-        }
-    }
-
-    async fn bounded_read(
-        &self,
-        deadline: Instant,
-        barrier: impl Future<Output = Result<(), Failure>>,
-    ) -> Result<(), Failure> {
-        if !self.leads() {
-            return Err(self.elsewhere());
-        }
-        match tokio::time::timeout_at(deadline, barrier).await {
-            Ok(Err(failure)) if failure.reason == Reason::NotLeader => Err(self.elsewhere()),
-            Ok(result) => result,
-            Err(_) => Err(Failure::new(
-                Reason::DeadlineExceeded,
-                format!("the leader of shard {} did not reach a quorum before the deadline", self.id),
-            )),
-        }
-    }
-
     /// Returns the term in which this replica leads, and the voters that must confirm this. Returns `None` if the replica does not lead, or
     /// has not yet applied everything up to the first entry of its term.
     pub(crate) fn led(&self) -> Option<LedShard> {
@@ -409,7 +389,7 @@ impl Shard {
 
     /// Whether this replica runs, accepts that leader, and has applied a log that ends where the leader's does.
     pub(crate) fn rests_at(&self, claim: &Leadership) -> bool {
-        !self.stopping.load(Ordering::Acquire)
+        self.takes_part()
             && self.holds_to(claim.replica_id, claim.term)
             && self
                 .log
@@ -458,7 +438,7 @@ impl Shard {
             () = core_ended => false,
             () = executor_ended => true,
         };
-        if self.stopping.load(Ordering::Acquire) {
+        if self.is_stopping() {
             return None;
         }
         if executor_alone {
@@ -471,9 +451,13 @@ impl Shard {
         }
     }
 
+    fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
+    }
+
     /// Whether the group will be started again after its executor has ended.
     fn will_be_back(&self) -> bool {
-        self.restarting.load(Ordering::Acquire) || !self.stopping.load(Ordering::Acquire)
+        self.restarting.load(Ordering::Acquire) || !self.is_stopping()
     }
 
     /// Stops what is left of a failed group.

@@ -10,6 +10,9 @@
 //! finds either the heartbeats of a leader that has woken, or that an election is due. A write to a sleeping group first waits for one
 //! round trip, since openraft only accepts writes from a leader that has recently heard from a quorum.
 //!
+//! A group that is awake does not always need its timer either, which costs as much as many writes: it fires five times per heartbeat on
+//! every replica. So a follower's timer pauses while messages arrive, and a leader's while its followers acknowledge new entries.
+//!
 //! Sleep only decides when elections begin. Neither commits nor reads rely on a shared heartbeat.
 
 use std::collections::BTreeMap;
@@ -41,9 +44,13 @@ pub(crate) struct Sleep {
 #[derive(Default)]
 struct State {
     mode: Mode,
-    /// Whether openraft's timer is stopped.
+    /// Whether the timer is paused because the group's own messages keep its replicas in touch.
+    is_in_touch: bool,
+    /// How far the replica was applied at the last step.
+    applied_next: u64,
+    /// Whether the timer is stopped because shared heartbeats do that.
     is_asleep: bool,
-    /// Whether it has been stopped since the last write.
+    /// Whether the replica has slept since the last write.
     has_slept: bool,
     /// When a shared heartbeat last showed that the leader is in touch: with this follower or, on the leader, with all followers.
     contact: Option<Instant>,
@@ -111,7 +118,8 @@ impl Sleep {
     pub(crate) fn stay_awake(&self) {
         let mut state = self.state.lock();
         state.mode = Mode::Awake;
-        self.set_asleep(&mut state, false);
+        let is_in_touch = state.is_in_touch;
+        self.set_timer(&mut state, false, is_in_touch);
     }
 
     /// Prepares a leader for a write. If the quorum does not answer, openraft will refuse the write.
@@ -133,10 +141,11 @@ impl Sleep {
         self.state.lock().handed_over_in = Some(term);
     }
 
-    fn set_asleep(&self, state: &mut State, is_asleep: bool) {
-        if std::mem::replace(&mut state.is_asleep, is_asleep) != is_asleep {
-            self.group.runtime_config().tick(!is_asleep);
+    fn set_timer(&self, state: &mut State, is_asleep: bool, is_in_touch: bool) {
+        if (state.is_asleep || state.is_in_touch) != (is_asleep || is_in_touch) {
+            self.group.runtime_config().tick(!is_asleep && !is_in_touch);
         }
+        (state.is_asleep, state.is_in_touch) = (is_asleep, is_in_touch);
         state.has_slept |= is_asleep;
     }
 
@@ -146,7 +155,7 @@ impl Sleep {
         let timeout = Duration::from_millis(election_max_ms + rand::random_range(election_min_ms..election_max_ms));
         let (mut state, now) = (self.state.lock(), Instant::now());
         (state.mode, state.contact) = (Mode::Following { term, until: now + timeout }, Some(now));
-        self.set_asleep(&mut state, true);
+        self.set_timer(&mut state, true, false);
     }
 
     fn note_confirmed(&self, replica_id: u64, sent: Instant) {
@@ -182,7 +191,21 @@ impl Sleep {
             let confirmed = idle.confirmed(now);
             (is_asleep, state.contact) = (confirmed.is_some(), confirmed.or(state.contact));
         }
-        self.set_asleep(&mut state, is_asleep);
+        let has_new_entries = std::mem::replace(&mut state.applied_next, shard.applied_next()) != state.applied_next;
+        let is_in_touch = !is_asleep && self.is_in_touch(shard, has_new_entries, now);
+        self.set_timer(&mut state, is_asleep, is_in_touch);
+    }
+
+    /// Whether the replica needs neither a heartbeat nor an election before the next step.
+    fn is_in_touch(&self, shard: &Shard, has_new_entries: bool, now: Instant) -> bool {
+        let recently = Duration::from_millis(self.timing.election_min_ms / 2);
+        if !shard.believes_to_lead() {
+            return shard.lease().renewed().is_some_and(|heard| now < heard + recently);
+        }
+        let metrics = self.group.data_metrics();
+        let metrics = metrics.borrow_watched();
+        let mut followers = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != shard.replica_id());
+        has_new_entries && followers.all(|(_, sent)| sent.is_some_and(|sent| sent.elapsed() < recently))
     }
 }
 

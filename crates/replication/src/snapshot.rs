@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cirrus_machine::{Disk, threads};
+use cirrus_proto::internal::v1 as pb;
 use cirrus_storage::{Applied, ShardState};
 use openraft::storage::{RaftSnapshotBuilder, Snapshot};
 use openraft::type_config::alias::SnapshotOf;
@@ -16,6 +17,7 @@ use parking_lot::Mutex;
 
 use crate::convert::{Malformed, log_id_from_pb, stored_membership_from_pb};
 use crate::log::into_io;
+use crate::split::last_split;
 use crate::types::{SnapshotMeta, TypeConfig};
 
 /// A directory with a snapshot. The directory is deleted when the last clone of this value is dropped. Work on a blocking thread must own a
@@ -87,6 +89,12 @@ impl fmt::Debug for SnapshotSource {
 }
 
 impl SnapshotSource {
+    /// Returns the last entry that split this replica's shard.
+    pub(crate) async fn last_split(self) -> std::io::Result<Option<pb::LogId>> {
+        let SnapshotSource::Own(own) = self else { return Ok(None) };
+        threads::spawn_blocking(move || last_split(&own.state)).await.map_err(std::io::Error::other)?
+    }
+
     /// Returns the snapshot's files and their position. Received files end at the last entry of `meta`. Files that are created only now may
     /// end at a later one.
     pub(crate) async fn files(self, meta: SnapshotMeta) -> std::io::Result<(SnapshotMeta, SnapshotDirectory)> {

@@ -32,7 +32,7 @@ use crate::links::Links;
 use crate::node::Node;
 use crate::snapshot::{SnapshotDirectory, fresh_path};
 use crate::transfer_budget::TransferBudget;
-use crate::types::{SnapshotMeta, Vote};
+use crate::types::{LogId, SnapshotMeta, Vote};
 use crate::wire::MESSAGE_BYTES_MAX;
 
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -52,6 +52,7 @@ pub(crate) async fn send(
     target: Target,
     vote: Vote,
     meta: SnapshotMeta,
+    last_split: Option<pb::LogId>,
     files: SnapshotDirectory,
 ) -> Result<Vote, String> {
     let address = links.peers().addresses(node).swap_remove(0);
@@ -64,7 +65,7 @@ pub(crate) async fn send(
     let sent = Arc::new(AtomicU64::new(0));
     let outlet = Outlet { sender, sent: sent.clone(), budget: links.budget().clone() };
     let reading = async {
-        let result = read_all(target, vote, &meta, &files, outlet).await;
+        let result = read_all(target, vote, &meta, last_split, &files, outlet).await;
         if let Err(problem) = &result {
             // The receiver will refuse the transfer, since the end mark is missing.
             tracing::warn!(shard = target.shard_id, problem, "could not read a snapshot");
@@ -121,6 +122,7 @@ async fn read_all(
     Target { shard_id, replica_id }: Target,
     vote: Vote,
     meta: &SnapshotMeta,
+    last_split: Option<pb::LogId>,
     directory: &SnapshotDirectory,
     outlet: Outlet,
 ) -> Result<(), String> {
@@ -135,6 +137,7 @@ async fn read_all(
             membership: Some(stored_membership_to_pb(&meta.last_membership)),
             snapshot_id: String::new(),
         }),
+        last_split,
         total_bytes: files.iter().map(|(_, bytes)| bytes).sum(),
     };
     outlet.emit(Part::Header(header)).await?;
@@ -186,6 +189,7 @@ pub(crate) struct Received {
     pub(crate) target: Target,
     pub(crate) vote: Vote,
     pub(crate) meta: SnapshotMeta,
+    pub(crate) last_split: Option<LogId>,
     pub(crate) directory: SnapshotDirectory,
 }
 
@@ -212,6 +216,7 @@ pub(crate) async fn receive(
     let membership = meta.membership.map(stored_membership_from_pb).transpose().map_err(text)?.unwrap_or_default();
     let last_log_id = checked_log_id(&meta.last_log_id, vote.leader_id().term, "SnapshotMeta").map_err(text)?;
     let meta = SnapshotMeta { last_log_id, last_membership: membership };
+    let last_split = checked_log_id(&header.last_split, vote.leader_id().term, "SnapshotHeader").map_err(text)?;
     let target = Target { shard_id: header.shard_id, replica_id: header.replica_id };
     let Recipient { folder, state_bytes } = find(target)?;
     let promised = space
@@ -227,7 +232,7 @@ pub(crate) async fn receive(
             return Err("the disk is nearly full".to_owned());
         }
         if arriving.accept(part).await? {
-            return Ok(Received { target, vote, meta, directory });
+            return Ok(Received { target, vote, meta, last_split, directory });
         }
     }
 }

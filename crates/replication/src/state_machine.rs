@@ -25,6 +25,7 @@ use crate::applied_index::AppliedIndex;
 use crate::convert::{Malformed, log_id_from_pb, log_id_to_pb, membership_to_pb, stored_membership_from_pb};
 use crate::log::into_io;
 use crate::snapshot::{CurrentSnapshot, OwnState, SnapshotBuilder, SnapshotSource};
+use crate::split::Splits;
 use crate::state_hash::ApplyStops;
 use crate::types::{ApplyOutcome, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig};
 
@@ -43,8 +44,11 @@ pub(crate) struct StateMachine {
     current: CurrentSnapshot,
     applied: Arc<AppliedIndex>,
     stops: Arc<ApplyStops>,
+    splits: Arc<Splits>,
     /// The last write of buffered effects to RocksDB, if it may still be running.
     write_back: Option<JoinHandle<Result<(), StorageError>>>,
+    /// Whether the leftovers of a split have just been deleted. They free their space only after a flush.
+    is_flush_due: bool,
     skipped: metrics::Counter,
     applied_proposals: metrics::Counter,
 }
@@ -56,8 +60,10 @@ impl StateMachine {
         snapshots: PathBuf,
         applied: Arc<AppliedIndex>,
         stops: Arc<ApplyStops>,
+        splits: Arc<Splits>,
     ) -> io::Result<Self> {
         let fence = read_fence(&state)?;
+        splits.load(&state)?;
         applied.set_next(next_index(&state));
         let shard = shard_id.to_string();
         Ok(StateMachine {
@@ -68,7 +74,9 @@ impl StateMachine {
             current: CurrentSnapshot::default(),
             applied,
             stops,
+            splits,
             write_back: None,
+            is_flush_due: false,
             skipped: metrics::counter!("cirrus_proposals_skipped_total", "shard" => shard.clone()),
             applied_proposals: metrics::counter!("cirrus_proposals_applied_total", "shard" => shard),
         })
@@ -110,6 +118,7 @@ impl StateMachine {
                 self.applied_proposals.increment(1);
                 staged.batch.effects.extend(proposal.effects);
                 staged.proposals += 1;
+                (staged.own_slots, staged.new_shard_head) = (proposal.own_slots, proposal.new_shard_head);
                 staged.bytes += size;
             }
         }
@@ -119,7 +128,7 @@ impl StateMachine {
     /// Writes the batch, and then sends the replies that waited for it.
     async fn commit(&mut self, staged: Staged) -> io::Result<()> {
         self.make_room().await?;
-        let Staged { mut batch, responses, proposals, .. } = staged;
+        let Staged { mut batch, responses, proposals, own_slots, new_shard_head, .. } = staged;
         let applied_index = batch.applied.index;
         if proposals > 0 {
             batch.effects.push(pb::Effect {
@@ -128,7 +137,14 @@ impl StateMachine {
                 change: Some(pb::effect::Change::Put(self.fence.encode_to_vec().into())),
             });
         }
+        if let Some(own) = own_slots {
+            if let Some(head) = new_shard_head {
+                self.splits.split_off(&self.state, &mut batch, own.shard_count, head).await?;
+            }
+            self.splits.set(own_slots);
+        }
         self.state.apply(&batch).map_err(into_io)?;
+        self.is_flush_due |= own_slots.is_some_and(|own| !own.has_leftovers);
         self.write_back_if_due().await?;
         self.applied.set_next(applied_index + 1);
         for (responder, outcome) in responses {
@@ -160,6 +176,10 @@ impl StateMachine {
         if let Some(ended) = self.write_back.take_if(|running| running.is_finished()) {
             ended.await.map_err(io::Error::other)?.map_err(into_io)?;
         }
+        if self.write_back.is_none() && std::mem::take(&mut self.is_flush_due) {
+            let state = self.state.clone();
+            self.write_back = Some(threads::spawn_blocking(move || state.flush()));
+        }
         if self.write_back.is_none() && self.state.is_write_back_due() {
             self.write_back = Some(self.write_back());
         }
@@ -172,13 +192,16 @@ struct Staged {
     batch: ApplyBatch,
     responses: Vec<(ApplyResponder<TypeConfig>, ApplyOutcome)>,
     proposals: usize,
+    /// From the last proposal. One that sets these ends the batch.
+    own_slots: Option<pb::OwnSlots>,
+    new_shard_head: Option<pb::Effect>,
     bytes: usize,
 }
 
 impl Staged {
     fn new() -> Self {
         let batch = ApplyBatch { effects: Vec::new(), applied: pb::LogId::default(), membership: None };
-        Staged { batch, responses: Vec::new(), proposals: 0, bytes: 0 }
+        Staged { batch, responses: Vec::new(), proposals: 0, own_slots: None, new_shard_head: None, bytes: 0 }
     }
 }
 
@@ -223,7 +246,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
             waiting = true;
             let stops_here = self.stops.are_at(index);
-            if staged.bytes >= APPLY_BYTES_MAX || stops_here {
+            if staged.bytes >= APPLY_BYTES_MAX || staged.own_slots.is_some() || stops_here {
                 self.commit(std::mem::replace(&mut staged, Staged::new())).await?;
                 waiting = false;
             }
@@ -244,11 +267,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotSource) -> Result<(), io::Error> {
         let state = self.state.clone();
         let (meta, directory) = snapshot.files(meta.clone()).await?;
+        self.splits.forget();
         threads::spawn_blocking(move || state.install(directory.path()))
             .await
             .map_err(io::Error::other)?
             .map_err(into_io)?;
         self.fence = read_fence(&self.state)?;
+        self.splits.load(&self.state)?;
         self.applied.set_next(next_index(&self.state));
         tracing::info!(shard = self.shard_id, last = ?meta.last_log_id, "installed a snapshot");
         // Store the snapshot's position. If this replica becomes the leader after purging entries that a follower needs, it must have a

@@ -31,7 +31,8 @@ impl Stores {
         let snapshots = directory.join("snapshots");
         std::fs::create_dir_all(&snapshots)?;
         let (applied, stops) = Default::default();
-        let state_machine = StateMachine::open(SHARD, state.clone(), snapshots, applied, stops)?;
+        let splits = crate::split::Splits::new(Box::new(|_| unreachable!("the suite splits nothing")));
+        let state_machine = StateMachine::open(SHARD, state.clone(), snapshots, applied, stops, splits)?;
         Ok((LogStore::new(Arc::new(log).shard(SHARD), state, Completions::start()), state_machine))
     }
 }

@@ -1,7 +1,7 @@
 //! Keeps the logs of a node's shards within their limits: takes snapshots when they are due, and purges old entries.
 //!
 //! openraft's own policies count entries, whose size can be anything from a few bytes to megabytes. These policies are therefore switched
-//! off and replaced by this module. It checks every shard a few times per second, which takes less than a microsecond per shard.
+//! off and replaced by this module. It checks every shard a few times per second.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,6 +19,8 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of snapshots that are started in one round. The number is limited because each snapshot flushes a state. The shards with
 /// the longest logs come first.
 const SNAPSHOTS_MAX: usize = 4;
+/// A sleeping shard gets no new entries, so it is only checked in one of this many rounds.
+const SLEEPING_ROUNDS: u64 = 10;
 /// Time limit for passing a request to a group. If a group hangs, it is asked again in the next round.
 const ASK_MAX: Duration = Duration::from_millis(50);
 
@@ -33,7 +35,7 @@ pub(crate) async fn keep_logs_short(groups: Weak<Groups>, links: Arc<Links>, tim
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     metrics::describe_counter!("cirrus_snapshots_skipped_total", "Snapshots that arrived after their entries");
     metrics::describe_counter!("cirrus_snapshot_sent_bytes_total", metrics::Unit::Bytes, "Snapshots sent to followers");
-    loop {
+    for round in 0..u64::MAX {
         rounds.tick().await;
         let Some(groups) = groups.upgrade() else { return };
         let shards: Vec<Arc<Shard>> = groups.all().into_values().collect();
@@ -42,6 +44,9 @@ pub(crate) async fn keep_logs_short(groups: Weak<Groups>, links: Arc<Links>, tim
         let bounds = Bounds::new(&timing, sizes.iter().sum(), links.peers().space().free(), shards.len());
         let mut due = Vec::new();
         for (shard, bytes) in shards.iter().zip(sizes) {
+            if !round.is_multiple_of(SLEEPING_ROUNDS) && shard.sleep().is_asleep() {
+                continue;
+            }
             shard.log_bytes().set(bytes as f64);
             let plan = Plan::new(&standing(shard, &links), &bounds, shard.log());
             if plan.takes_snapshot {

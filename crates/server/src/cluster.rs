@@ -34,6 +34,7 @@ handlers! {
     add_node AddNode(v1::AddNodeRequest) -> v1::AddNodeResponse: node;
     drain_node DrainNode(v1::DrainNodeRequest) -> v1::DrainNodeResponse: node;
     remove_node RemoveNode(v1::RemoveNodeRequest) -> v1::RemoveNodeResponse: node;
+    split_shards SplitShards(v1::SplitShardsRequest) -> v1::SplitShardsResponse: node;
     get_plan GetPlan(v1::GetPlanRequest) -> v1::GetPlanResponse: node;
     pause_moves PauseMoves(v1::PauseMovesRequest) -> v1::PauseMovesResponse: node;
     list_events ListEvents(v1::ListEventsRequest) -> v1::ListEventsResponse: node;

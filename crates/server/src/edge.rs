@@ -21,7 +21,7 @@ use crate::answers;
 use crate::deadline::DeadlinePolicy;
 use crate::observation::Rpc;
 use crate::places::Origin;
-use crate::{routing, traces};
+use crate::traces;
 
 /// The state that all services share.
 pub(crate) struct Edge {
@@ -141,7 +141,7 @@ impl Edge {
     /// Validates a command, and returns its shard.
     pub(crate) fn route(&self, command: &Command) -> Result<u32, Failure> {
         cirrus_engine::validate(command, &self.node.limits())?;
-        routing::shard_of_command(command, |key| self.node.shard_of(key))
+        self.node.shard_of_command(command)
     }
 
     /// Reads from one shard.

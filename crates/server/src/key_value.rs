@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cirrus_cluster::Routed;
+use cirrus_engine::check_key;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{query, query_result};
 use cirrus_proto::v1::key_value_server::KeyValue;
@@ -18,7 +19,6 @@ use tracing::Instrument as _;
 use crate::edge::{Arrival, Edge, check_consistency, fitting, read_span};
 use crate::handlers::handlers;
 use crate::pipeline::{Pipeline, Pipelines};
-use crate::routing::check_key;
 use crate::scan::Scans;
 
 /// Serves keys and values.

@@ -50,7 +50,6 @@ mod pipeline;
 mod places;
 mod procedures;
 mod readiness;
-mod routing;
 mod scan;
 pub mod serve;
 mod simulated;

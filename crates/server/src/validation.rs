@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::net::IpAddr;
 
+use cirrus_proto::SHARDS_MAX;
 use figment::value::Value;
 use serde::Serialize;
 use tracing_subscriber::EnvFilter;
@@ -14,8 +15,6 @@ use crate::grpc::MESSAGE_BYTES_MAX;
 const WORKER_THREADS_MAX: usize = 1024;
 /// Maximum time for polling, in microseconds. A thread that waits longer for work can afford a normal wake-up.
 const IDLE_POLL_MAX_US: u64 = 10_000;
-/// Maximum number of shards. More shards would need too many threads and files on a node.
-const SHARDS_MAX: u32 = 1024;
 
 /// Maximum number of nodes that create a cluster together. There is a limit because each of them must reach all others at the same time.
 const EXPECTED_MAX: u32 = 100;

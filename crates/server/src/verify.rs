@@ -74,14 +74,13 @@ impl Verifications {
 
     /// Returns the shards to verify and the rate, or fails if the request is invalid.
     fn check(&self, request: VerifyRequest) -> Result<(Vec<u32>, u64), Failure> {
-        let data_shards = self.edge.node.shard_ids()?;
-        let all = || std::iter::once(cirrus_evaluator::catalog::CATALOG_SHARD).chain(data_shards.iter().copied());
+        let last = self.edge.node.shard_map()?.shard_count();
         let shard_ids: Vec<u32> = match &request.shard_ids[..] {
-            [] => all().collect(),
+            [] => (cirrus_evaluator::catalog::CATALOG_SHARD..=last).collect(),
             some => some.to_vec(),
         };
-        if let Some(unknown) = shard_ids.iter().find(|asked| !all().any(|shard_id| shard_id == **asked)) {
-            let problem = format!("there is no shard {unknown}; the last is {}", data_shards.len());
+        if let Some(unknown) = shard_ids.iter().find(|asked| **asked > last) {
+            let problem = format!("there is no shard {unknown}; the last is {last}");
             return Err(Failure::invalid_field("shard_ids", problem));
         }
         match request.bytes_per_second {

@@ -32,7 +32,9 @@ const REPEAT_EVERY: u64 = 100;
 
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total` is not among them: openraft already
 /// refuses the proposals of a deposed leader, so that its fence is only a second barrier.
-const RARE_PATHS: [(&str, &str); 17] = [
+const RARE_PATHS: [(&str, &str); 19] = [
+    ("cirrus_splits_total", "replicas that were split"),
+    ("cirrus_requests_rerouted_total", "requests that arrived after a split"),
     ("cirrus_group_wakes_total", "sleeping groups that were woken"),
     ("operator_drains", "nodes that were drained"),
     ("operator_deaths", "dead nodes that were replaced without a command"),
@@ -82,6 +84,7 @@ impl RunResult {
 /// Many runs.
 pub(crate) struct Campaign {
     pub(crate) from: u64,
+    pub(crate) step: u16,
     pub(crate) seeds: u64,
     pub(crate) minutes: Option<u64>,
     pub(crate) until_failure: bool,
@@ -209,7 +212,7 @@ impl Campaign {
                         if nth >= self.seeds {
                             return;
                         }
-                        let seed = self.from + nth;
+                        let seed = self.from + nth * u64::from(self.step);
                         let mut result = run_one(seed, self.seconds, None);
                         // A single run is usually a long one, and is not repeated.
                         if nth % REPEAT_EVERY == 1 {
@@ -310,7 +313,7 @@ impl Report {
         output::line(&format!(
             "Seeds {} to {}: {} operations (at least {} in each), at least {} faults in each, {:.1} simulated hours in {:.0} s",
             campaign.from,
-            campaign.from + self.seeds.max(1) - 1,
+            campaign.from + (self.seeds.max(1) - 1) * u64::from(campaign.step),
             self.operations,
             self.fewest_operations,
             self.fewest_faults,

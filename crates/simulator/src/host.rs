@@ -83,6 +83,8 @@ pub(crate) struct Settings {
     pub(crate) resizes: bool,
     pub(crate) replace_after_seconds: u64,
     pub(crate) shards: u32,
+    /// How many shards an operator splits while the faults go on.
+    pub(crate) splits: u32,
     /// How long a shard keeps replies for clients that do not return, in milliseconds.
     pub(crate) session_idle_ms: u64,
     /// How far the clients' clock is ahead, in milliseconds.
@@ -104,6 +106,7 @@ impl Settings {
             resizes,
             replace_after_seconds: dice.one_of(&[5, 20]),
             shards: dice.within(1..=2) as u32 + u32::from(resizes),
+            splits: if seed.is_multiple_of(2) { Dice::new(seed, "splits").within(1..=3) as u32 } else { 0 },
             session_idle_ms: dice.one_of(&[10_000, 600_000]),
             clients_ahead_ms: dice.one_of(&[0, 0, 0, 3_600_000, -3_600_000]),
             idle_heartbeats: dice.one_of(&[1, 20]),

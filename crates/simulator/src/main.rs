@@ -25,6 +25,7 @@ mod output;
 mod randomness;
 mod repeats;
 mod scenario;
+mod splits;
 mod time;
 mod world;
 
@@ -51,6 +52,9 @@ struct Arguments {
     /// The first seed. Default: a new one, which is printed.
     #[arg(long, conflicts_with = "seed")]
     from: Option<u64>,
+    /// The distance between two seeds. Multiples of 2 split shards, and multiples of 3 resize the cluster.
+    #[arg(long, default_value_t = 1, requires = "from", value_parser = clap::value_parser!(u16).range(1..))]
+    step: u16,
     /// Begin no further runs after this many minutes.
     #[arg(long, conflicts_with = "seed", value_parser = clap::value_parser!(u64).range(1..))]
     minutes: Option<u64>,
@@ -81,6 +85,7 @@ fn main() -> anyhow::Result<ExitCode> {
         anyhow::ensure!(arguments.faults.is_none() && !arguments.raft, "--faults and --raft need --seed");
         let campaign = Campaign {
             from: arguments.from.unwrap_or_else(campaign::new_seed),
+            step: arguments.step,
             seeds: arguments.seeds,
             minutes: arguments.minutes,
             until_failure: arguments.until_failure,

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cirrus_client::{Client, ClientConfig};
-use cirrus_proto::routing::shard_of_key;
 use cirrus_proto::v1::{MissedTicks, ScheduleProcedureRequest, ScheduleProgress, VerifyOutcome};
 use cirrus_tests::checker::{Verdict, check};
 use cirrus_tests::history::{Ending, Operation, Outcome, Recorder};
@@ -21,10 +20,10 @@ use tokio::time::Instant;
 use crate::expiry::{self, Expiring};
 use crate::host::Settings;
 use crate::repeats::{self, Repeated};
-use crate::{operator, time};
+use crate::{operator, splits, time};
 
 /// How long a healthy cluster may take for anything.
-const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
 /// How long the clients use the same keys. Checking the history of a key takes much longer if it has many operations of unknown outcome.
 const ROUND: Duration = Duration::from_secs(120);
@@ -96,6 +95,11 @@ async fn attend(config: ClientConfig, settings: Settings, progress: &Arc<Progres
         set(&client, "replace_after_seconds", settings.replace_after_seconds).await
     })
     .await?;
+    let mut splitting = None;
+    if settings.splits > 0 {
+        splits::prepare(&client).await?;
+        splitting = Some(tokio::task::spawn_local(splits::run(client.clone(), settings.clone(), progress.clone())));
+    }
     if settings.resizes {
         *progress.operator_waits_for.lock() = Some("the first step".to_owned());
         tokio::task::spawn_local(operator::resize(client.clone(), progress.clone()));
@@ -113,7 +117,10 @@ async fn attend(config: ClientConfig, settings: Settings, progress: &Arc<Progres
     }
     // This comes first, since differences in sessions and in values with a time to live disappear by themselves.
     check_replicas(&client, settings.nodes.min(3)).await?;
-    check_writes(&client, settings.shards).await?;
+    if let Some(splitting) = splitting {
+        splitting.await??;
+    }
+    check_writes(&client).await?;
     for (keys, recorder) in rounds {
         read_all(&client, &keys, &recorder).await?;
         match check(&recorder.history()) {
@@ -152,10 +159,11 @@ async fn check_replicas(client: &Client, replicas_min: usize) -> Result<()> {
 }
 
 /// Checks that every shard accepts new data again.
-async fn check_writes(client: &Client, shard_count: u32) -> Result<()> {
-    for shard_id in 1..=shard_count {
+async fn check_writes(client: &Client) -> Result<()> {
+    within(PATIENCE, "the shard map is read", async || Ok(client.refresh().await?)).await?;
+    for (shard_id, slots) in client.shard_map().context("no shard map")?.shards() {
         let mut keys = (0..u32::MAX).map(|nth| format!("last-{nth}"));
-        let key = keys.find(|key| shard_of_key(key.as_bytes(), shard_count) == shard_id).context("a key")?;
+        let key = keys.find(|key| slots.has_key(key.as_bytes())).context("a key")?;
         let what = format!("shard {shard_id} accepts a write");
         within(PATIENCE, &what, async || Ok(client.put(key.clone(), "value").await?)).await?;
     }

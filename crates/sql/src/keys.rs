@@ -9,6 +9,7 @@
 //! therefore contain any bytes, and are sorted byte by byte. A string comes before longer ones that begin with it.
 
 use bytes::Bytes;
+use cirrus_proto::v1::SlotRange;
 
 use crate::DatabaseId;
 
@@ -62,6 +63,11 @@ pub(crate) fn database_of_entry(key: &[u8]) -> Option<DatabaseId> {
 pub(crate) fn database_of_page(key: &[u8]) -> Option<DatabaseId> {
     let (id, rest) = parse(key.strip_prefix(&[PAGES])?)?;
     (rest.len() == size_of::<u32>()).then_some(id)
+}
+
+/// Returns the slot of the database to which an entry or a page belongs.
+pub fn slot_of_key(key: &[u8]) -> Option<SlotRange> {
+    Some(SlotRange::of_user(&parse(key.get(1..)?)?.0.user))
 }
 
 /// Parses the database's name in a key whose first byte has been removed. Also returns the bytes after the name.

@@ -66,6 +66,7 @@ mod vfs;
 pub use changes::{Change, changed_databases};
 pub use databases::{Databases, Executed, Request};
 pub use id::DatabaseId;
+pub use keys::slot_of_key;
 pub use library::initialize;
 pub use listing::{DatabaseInfo, Description, ListFilter, ListPage, SchemaObject, UpgradeFailure, list};
 pub use removal::Removal;

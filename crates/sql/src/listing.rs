@@ -7,6 +7,7 @@ use cirrus_engine::View;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{DatabaseStage, StoredDatabase};
 use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::v1::SlotRange;
 
 use crate::keys::{database_of_entry, entries_prefix, entry_key, past};
 use crate::running::{Committed, Reads as _};
@@ -82,6 +83,8 @@ pub struct ListFilter {
     pub user_prefix: Bytes,
     /// List only databases with this dbname.
     pub dbname: Option<String>,
+    /// List only databases in these slots.
+    pub slots: Option<SlotRange>,
 }
 
 /// A page of a list.
@@ -98,6 +101,7 @@ impl ListFilter {
         self.dbfile.is_none_or(|dbfile| id.dbfile == dbfile)
             && id.user.starts_with(&self.user_prefix)
             && self.dbname.as_ref().is_none_or(|dbname| id.dbname == *dbname)
+            && self.slots.is_none_or(|slots| slots.covers(SlotRange::of_user(&id.user)))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The arguments of `cirrus cluster` and `cirrus upgrade`.
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
@@ -39,9 +39,11 @@ pub(crate) enum ClusterCommand {
         #[command(flatten)]
         options: ChangeOptions,
     },
-    /// Show the running and the coming moves of replicas, with their reasons.
+    /// Split a shard in two, or split shards until there are as many as --to says. Shards cannot be merged again.
+    Split(SplitArgs),
+    /// Show the running and the coming moves and splits, with their reasons.
     Plan {
-        /// Wait until nothing is left to move.
+        /// Wait until nothing is left to move or to split.
         #[arg(long)]
         wait: bool,
     },
@@ -51,7 +53,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long, default_value_t = 50)]
         limit: usize,
     },
-    /// Start no further moves, not even to replace a dead node.
+    /// Start no further moves or splits, not even to replace a dead node.
     Pause,
     /// Let replicas move again.
     Resume,
@@ -63,6 +65,25 @@ pub(crate) enum ClusterCommand {
     /// Compare all replicas of each shard; exit 1 if any differ, 2 if any could not be compared. This reads all data, but the shards keep
     /// serving requests.
     Verify(VerifyArgs),
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("what").required(true)))]
+pub(crate) struct SplitArgs {
+    /// The shard's id.
+    #[arg(group = "what", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) shard: Option<u32>,
+    /// The number of data shards at the end. The shards with the most slots are split first.
+    #[arg(long, group = "what", value_name = "SHARDS")]
+    pub(crate) to: Option<u32>,
+    /// Drop the splits that have not begun.
+    #[arg(long, group = "what")]
+    pub(crate) cancel: bool,
+    /// Go on even if the cluster has only one shard, in which batches and procedures may use any keys together.
+    #[arg(long)]
+    pub(crate) accept_cross_shard: bool,
+    #[command(flatten)]
+    pub(crate) options: ChangeOptions,
 }
 
 #[derive(Debug, Args)]
@@ -83,6 +104,12 @@ pub(crate) struct ChangeOptions {
     /// Return at once. The cluster completes the change by itself, as it does after Ctrl-C.
     #[arg(long)]
     pub(crate) no_wait: bool,
+}
+
+impl ChangeOptions {
+    pub(crate) fn waits(self) -> bool {
+        !self.dry_run && !self.no_wait
+    }
 }
 
 #[derive(Debug, Args)]

@@ -118,7 +118,7 @@ fn node_row(node: &NodeStatus) -> [String; 13] {
 }
 
 fn shard_row(shard: &ShardStatus) -> [String; 10] {
-    let slots: Vec<_> = shard.slots.iter().map(|range| format!("{}-{}", range.first, range.last)).collect();
+    let slots: Vec<_> = shard.slots.iter().map(ToString::to_string).collect();
     [
         shard.shard_id.to_string(),
         if slots.is_empty() { "catalog".to_owned() } else { slots.join(",") },

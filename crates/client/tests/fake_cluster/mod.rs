@@ -264,6 +264,10 @@ impl Cluster for Service {
         Err(Status::unimplemented("not part of these tests"))
     }
 
+    async fn split_shards(&self, _: Request<v1::SplitShardsRequest>) -> Answer<v1::SplitShardsResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
     async fn pause_moves(&self, _: Request<v1::PauseMovesRequest>) -> Answer<v1::PauseMovesResponse> {
         Err(Status::unimplemented("not part of these tests"))
     }

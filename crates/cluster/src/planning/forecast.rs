@@ -7,6 +7,8 @@ use super::{Draft, named_shards};
 
 /// The time that a move takes apart from copying, in milliseconds: for its steps, and for the reports about them.
 const MOVE_OVERHEAD_MS: u64 = 1500;
+/// The time that a split takes, including the reports about it, in milliseconds.
+const SPLIT_MS: u64 = 600;
 /// Bounds the work. No shard needs more moves than twice its number of replicas.
 const MOVES_PER_SHARD_MAX: usize = 16;
 
@@ -21,6 +23,12 @@ impl Draft {
             obstacles.push("moves are paused: `cirrus cluster resume`".to_owned());
         }
         obstacles.extend(self.leaderless());
+        if let Some(next) = self.layout.planned_splits.first().filter(|next| !next.running) {
+            obstacles.extend(
+                self.split_obstacle(next.shard_id)
+                    .map(|why| format!("the split of shard {} waits: {why}", next.shard_id)),
+            );
+        }
         obstacles
             .extend(self.layout.nodes.keys().filter(|id| !self.is_active(**id)).filter_map(|id| end.stranded_on(*id)));
         let is_cut_off =
@@ -30,10 +38,12 @@ impl Draft {
         }
         Plan {
             seconds_left: (bytes >> 20) / self.layout.setting(&TRANSFER_MIB_PER_SECOND)
-                + (rounds * MOVE_OVERHEAD_MS).div_ceil(1000),
+                + (rounds * MOVE_OVERHEAD_MS + self.layout.planned_splits.len() as u64 * SPLIT_MS).div_ceil(1000),
             nodes: self.layout.nodes.iter().map(|(id, node)| (*id, node.state)).collect(),
             moves,
             obstacles,
+            splits: self.layout.planned_splits.clone(),
+            shard_count: self.observed.first_shard_count + self.layout.splits.len() as u32,
             silent_node_ids: self
                 .observed
                 .nodes
@@ -48,6 +58,9 @@ impl Draft {
     /// Returns all moves, and the state after them.
     pub(super) fn forecast(&self) -> (Vec<Move>, Draft) {
         let mut ahead = self.clone();
+        // Splits and their leftovers only delay moves.
+        ahead.layout.planned_splits.clear();
+        ahead.observed.shards.values_mut().flatten().for_each(|facts| facts.has_leftovers = false);
         // Links to a node that has just started are usually a moment away.
         ahead.observed.shards.values_mut().flatten().for_each(|facts| facts.unreached.clear());
         let mut moves: Vec<Move> = self.running().cloned().collect();

@@ -7,6 +7,7 @@ mod departures;
 mod forecast;
 mod leaders;
 mod moves;
+mod splits;
 pub(crate) mod steps;
 #[cfg(test)]
 mod tests;
@@ -17,7 +18,7 @@ use std::time::Duration;
 use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_proto::internal::v1::{NodeLayout, ShardLayout, StoredLayout};
 use cirrus_proto::settings::{MOVES_MAX, REPLACE_AFTER_SECONDS};
-use cirrus_proto::v1::{Move, NodeState};
+use cirrus_proto::v1::{Move, NodeState, SlotRange};
 
 pub(crate) use self::departures::Departure;
 
@@ -56,6 +57,8 @@ pub fn check_zone(zone: &str) -> Result<(), String> {
 /// What the nodes report.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Observed {
+    /// The number of data shards with which the cluster was created.
+    pub(crate) first_shard_count: u32,
     pub(crate) nodes: BTreeMap<u64, NodeFacts>,
     /// `None` for a shard whose leader did not report.
     pub(crate) shards: BTreeMap<u32, Option<ShardFacts>>,
@@ -92,6 +95,12 @@ pub(crate) struct ShardFacts {
     pub(crate) is_changing: bool,
     pub(crate) bytes: u64,
     pub(crate) entries_per_second: f64,
+    /// The number of entries that the slowest voter lacks.
+    pub(crate) lag_entries: u64,
+    /// Why the shard should be split, as long as it has these `slots`. Empty if it should not.
+    pub(crate) split_reason: String,
+    pub(crate) slots: Option<SlotRange>,
+    pub(crate) has_leftovers: bool,
     /// The nodes to which the shard's leader has no link.
     pub(crate) unreached: BTreeSet<u64>,
 }
@@ -147,6 +156,7 @@ impl Draft {
         self.note_silence();
         self.end_moves();
         self.release_nodes();
+        self.advance_splits();
         // A move in a shard without a leader uses no bandwidth, and must not keep the other shards from being repaired.
         while !self.layout.paused
             && (self.running().filter(|moving| self.facts(moving.shard_id).is_some()).count() as u64)
@@ -283,6 +293,7 @@ impl Draft {
             })
         };
         self.shards_on(node_id).is_empty()
+            && self.layout.running_split().is_none_or(|split| self.layout.shards.contains_key(&split.new_shard_id))
             && !self.running().any(|moving| moving.from_node_id == node_id)
             && self.observed.shards.iter().all(does_without)
     }

@@ -71,7 +71,9 @@ impl Candidate<'_> {
 impl Draft {
     pub(super) fn next_move(&self) -> Option<Move> {
         let weights = Weights::of(self);
-        let idle = self.layout.shards.iter().filter(|(_, shard)| shard.moving.is_none());
+        // A shard that is being split stays on its nodes, since each of them has to begin the new shard.
+        let splitting = self.layout.running_split().map(|split| split.shard_id);
+        let idle = self.layout.shards.iter().filter(|(id, shard)| shard.moving.is_none() && splitting != Some(**id));
         let mut shards: Vec<Candidate<'_>> = idle
             .filter_map(|(id, shard)| Some(Candidate { shard_id: *id, voters: &shard.voters, facts: self.facts(*id)? }))
             .collect();
@@ -82,9 +84,12 @@ impl Draft {
         if let Some(repair) = shards.iter().find_map(|shard| self.repair(*shard, &weights)) {
             return Some(repair);
         }
-        // The other moves can wait, so they leave weakened shards alone. Without all reports, the weights would also be wrong.
+        // The other moves can wait, so they leave weakened shards alone. The weights need all reports, and shards without leftovers.
         shards.retain(|shard| working(shard) == shard.voters.len());
-        if self.needs_repair() || self.observed.shards.values().any(Option::is_none) {
+        if self.needs_repair()
+            || splitting.is_some()
+            || self.observed.shards.values().any(|facts| facts.as_ref().is_none_or(|facts| facts.has_leftovers))
+        {
             return None;
         }
         shards.iter().find_map(|shard| self.spread(*shard, &weights)).or_else(|| self.balance(&shards, &weights))

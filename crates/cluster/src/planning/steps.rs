@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cirrus_evaluator::catalog::CATALOG_SHARD;
+use cirrus_proto::internal::v1::SplitShard;
 use cirrus_replication::{Node, ShardReport};
 
 use super::{default_leader, first_voters_max};
@@ -33,6 +34,8 @@ pub(crate) enum Step {
     /// Updates a node's address in the shard's membership.
     UpdateNode(u64),
     HandOver(u64),
+    /// Makes the split that the layout announces.
+    Split(SplitShard),
 }
 
 /// What a shard's leader knows about the nodes.

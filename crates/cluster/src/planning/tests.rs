@@ -6,6 +6,7 @@ use super::*;
 fn cluster(zones: &[&str], shards: u32) -> Draft {
     let facts = ShardFacts { voters: BTreeSet::from([1]), ..ShardFacts::default() };
     let observed = Observed {
+        first_shard_count: shards,
         nodes: (1..).zip(zones.iter().map(|zone| NodeFacts::fresh(zone))).collect(),
         shards: (0..=shards).map(|id| (id, Some(facts.clone()))).collect(),
     };

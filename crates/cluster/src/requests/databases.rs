@@ -5,15 +5,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use bytes::Bytes;
-use cirrus_evaluator::await_consistency;
 use cirrus_evaluator::databases::database_id;
+use cirrus_evaluator::{await_consistency, check_user};
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{self as pb, Command, Query, SqlListPosition, query, query_result, reply};
-use cirrus_proto::v1::{ReadConsistency, RequestId, SqlDatabase, SqlListRequest, SqlListResponse, SqlRemoveRequest};
+use cirrus_proto::internal::v1::{self as pb, Command, reply};
+use cirrus_proto::v1::{ReadConsistency, RequestId, SqlDatabase, SqlRemoveRequest};
 use cirrus_proto::{Advice, Failure, Reason, routing};
 use cirrus_replication::Shard;
 use cirrus_sql::{GENERATION, IDLE_MS, Import, ImportPart};
-use prost::Message as _;
 
 use super::unexpected;
 use crate::node::ClusterNode;
@@ -35,7 +34,7 @@ impl ClusterNode {
     /// # Errors
     /// NOT_READY before the node belongs to a cluster.
     pub fn shard_of_user(&self, user: &[u8]) -> Result<u32, Failure> {
-        Ok(routing::shard_of_key(&routing::key_of_user(user), self.member_of()?.shard_count))
+        self.shard_of(&routing::key_of_user(user))
     }
 
     /// Removes a database. If it is too large for one command, further commands remove the rest.
@@ -179,67 +178,23 @@ impl ClusterNode {
         }
     }
 
-    /// Returns one page of the list of all databases, ordered by shard.
-    ///
-    /// # Errors
-    /// INVALID_FIELD for an invalid page token, and those of [`ClusterNode::query`].
-    pub async fn list_databases(&self, request: SqlListRequest, deadline: Instant) -> Result<SqlListResponse, Failure> {
-        let shard_count = self.member_of()?.shard_count;
-        let mut position = match request.page_token.is_empty() {
-            true => SqlListPosition { shard_id: 1, after: None },
-            false => SqlListPosition::decode(request.page_token.clone())
-                .ok()
-                .filter(|position| (1..=shard_count).contains(&position.shard_id))
-                .ok_or_else(|| Failure::invalid_field("page_token", "is not one that a page gave"))?,
-        };
-        let most = self.config.sql.list_databases;
-        let wanted = match request.page_size {
-            0 => most,
-            size => (size as usize).min(most),
-        };
-        let consistency = request.consistency;
-        let mut databases = Vec::new();
-        while databases.len() < wanted && position.shard_id <= shard_count {
-            let list = pb::SqlShardList {
-                request: Some(SqlListRequest { page_token: Bytes::new(), ..request.clone() }),
-                after: position.after.take(),
-                count_max: (wanted - databases.len()) as u32,
-            };
-            let query = Query { kind: Some(query::Kind::SqlList(list)), consistency };
-            match self.query(position.shard_id, &query, deadline, true).await?.value.kind {
-                Some(query_result::Kind::SqlList(page)) => {
-                    databases.extend(page.databases);
-                    position.after = page.next_after;
-                }
-                other => return Err(unexpected(other)),
-            }
-            if position.after.is_none() {
-                position.shard_id += 1;
-            }
-        }
-        let next_page_token = match position.shard_id <= shard_count {
-            true => position.encode_to_vec().into(),
-            false => Bytes::new(),
-        };
-        Ok(SqlListResponse { databases, next_page_token })
-    }
-
-    /// Waits until a shard can be read with the given consistency, or the deadline has passed. Returns the node that serves the reads.
+    /// Waits until a user's databases can be read with the given consistency. Returns the node that serves the reads.
     ///
     /// # Errors
     /// NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED.
     pub async fn readable(
         &self,
-        shard_id: u32,
+        user: &[u8],
         consistency: ReadConsistency,
         deadline: Instant,
         may_forward: bool,
     ) -> Result<Route, Failure> {
         let is_here = |shard: &Shard| may_read(shard, consistency);
         loop {
+            let shard_id = self.shard_of_user(user)?;
             let route = self.route(shard_id, deadline, may_forward, is_here).await?;
             let Route::Here(shard) = &route else { return Ok(route) };
-            match await_consistency(shard, consistency, deadline).await {
+            match await_consistency(shard, consistency, deadline).await.and_then(|()| check_user(shard, user)) {
                 Ok(()) => return Ok(route),
                 Err(failure) => self.pause_before_retry(shard_id, failure, deadline, may_forward).await?,
             }

@@ -93,8 +93,14 @@ impl ClusterNode {
         if after.version != before.version {
             return Err(Failure::new(Reason::NotReady, "another change to the cluster came first"));
         }
-        if after.shards != before.shards || after.removed_node_ids != before.removed_node_ids {
-            return Err(Failure::invalid_field("layout", "only the catalog's leader moves replicas and removes nodes"));
+        if after.shards != before.shards
+            || after.removed_node_ids != before.removed_node_ids
+            || (&after.splits, after.running_split()) != (&before.splits, before.running_split())
+        {
+            return Err(Failure::invalid_field(
+                "layout",
+                "only the catalog's leader moves replicas, runs splits and removes nodes",
+            ));
         }
         Ok(())
     }

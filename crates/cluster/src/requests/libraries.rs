@@ -181,10 +181,18 @@ impl ClusterNode {
     /// Makes every data shard require the catalog up to `catalog_index`. If the copy on the shard's leader is older, later calls wait until
     /// it has caught up.
     pub(super) async fn fence(&self, catalog_index: u64, deadline: Instant) -> Result<(), Failure> {
-        let command = Command { kind: Some(Kind::RequireCatalog(RequireCatalog { catalog_index })) };
-        let shards = self.shard_ids()?.into_iter();
-        let required = shards.map(|shard_id| self.command(shard_id, command.clone(), deadline, true));
-        futures::future::try_join_all(required).await.map(drop)
+        loop {
+            let map = self.shard_map()?;
+            let required = map.shards().map(|(shard_id, slots)| {
+                let kind = Some(Kind::RequireCatalog(RequireCatalog { catalog_index, slots: Some(slots) }));
+                self.command(shard_id, Command { kind }, deadline, true)
+            });
+            match futures::future::try_join_all(required).await {
+                // A shard that was split off earlier has not inherited the index.
+                Err(failure) if self.has_newer_map(&map, &failure) => {}
+                result => return result.map(drop),
+            }
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Requests that need more than one command or query, because they involve the catalog and all shards, several shards, or all nodes.
 
+mod database_list;
 mod databases;
 mod layout_changes;
 mod libraries;

@@ -1,9 +1,10 @@
-//! Operators' requests to add, drain and remove nodes, and to see or pause the moves.
+//! Operators' requests to add, drain and remove nodes, to split shards, and to see or pause the moves.
 
 use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
 use cirrus_proto::v1::{
     AddNodeRequest, AddNodeResponse, DrainNodeRequest, DrainNodeResponse, GetPlanRequest, GetPlanResponse,
-    PauseMovesRequest, PauseMovesResponse, RemoveNodeRequest, RemoveNodeResponse,
+    PauseMovesRequest, PauseMovesResponse, RemoveNodeRequest, RemoveNodeResponse, SplitShardsRequest,
+    SplitShardsResponse,
 };
 use cirrus_proto::{Failure, Reason};
 use tokio::time::Instant;
@@ -82,6 +83,25 @@ impl ClusterNode {
         self.change_layout(dry_run, deadline, move |draft| {
             draft.depart(Departure { node_id, is_final: true, accept_fewer_replicas, replacement_node_id })?;
             Ok(RemoveNodeResponse { plan: Some(draft.plan()) })
+        })
+        .await
+    }
+
+    /// Plans splits, or cancels those that have not begun.
+    ///
+    /// # Errors
+    /// INVALID_FIELD; CHANGE_REFUSED.
+    pub async fn split_shards(
+        &self,
+        request: SplitShardsRequest,
+        deadline: Instant,
+    ) -> Result<SplitShardsResponse, Failure> {
+        self.change_layout(request.dry_run, deadline, move |draft| {
+            match request.cancel {
+                true => draft.cancel_splits(),
+                false => draft.plan_splits(request)?,
+            }
+            Ok(SplitShardsResponse { plan: Some(draft.plan()) })
         })
         .await
     }

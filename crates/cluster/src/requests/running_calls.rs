@@ -12,7 +12,7 @@ impl ClusterNode {
     /// Returns the calls running on this node, and its suspended procedures.
     pub fn local_running_calls(&self) -> ListRunningCallsResponse {
         // A node outside a cluster runs no calls.
-        let calls = self.membership.get().map(|cluster| self.evaluators.running(cluster.shard_count));
+        let calls = self.shard_map().map(|map| self.evaluators.running(&map));
         ListRunningCallsResponse {
             calls: calls.unwrap_or_default(),
             unreachable_node_ids: Vec::new(),

@@ -15,7 +15,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::{
     DeleteScheduleRequest, DeleteScheduleResponse, ListSchedulesRequest, ListSchedulesResponse, ReadConsistency,
-    Schedule, ScheduleProcedureRequest, ScheduleProcedureResponse, ScheduleStatus,
+    Schedule, ScheduleProcedureRequest, ScheduleProcedureResponse, ScheduleStatus, SlotRange,
 };
 use cirrus_proto::{Failure, Reason};
 use tokio::time::Instant;
@@ -82,7 +82,8 @@ impl ClusterNode {
             return self.fence(catalog_index, deadline).await.map(|()| None);
         };
         let shard_id = self.shard_of(&schedule.key)?;
-        let command = Command { kind: Some(Kind::RunSchedule(RunSchedule { name, catalog_index, forget: true })) };
+        let turn = RunSchedule { name, catalog_index, forget: true, slots: Some(SlotRange::of_key(&schedule.key)) };
+        let command = Command { kind: Some(Kind::RunSchedule(turn)) };
         loop {
             match self.command(shard_id, command.clone(), deadline, true).await {
                 Ok(routed) => match routed.value.kind {
@@ -111,14 +112,16 @@ impl ClusterNode {
             Some(query_result::Kind::ListSchedules(list)) => list.schedules,
             other => return Err(unexpected(other)),
         };
+        let map = self.shard_map()?;
         let mut names: BTreeMap<u32, Vec<String>> = BTreeMap::new();
         for schedule in &schedules {
-            names.entry(self.shard_of(&schedule.key)?).or_default().push(schedule.name.clone());
+            names.entry(map.shard_of(&schedule.key)).or_default().push(schedule.name.clone());
         }
         let asked = names.into_iter().map(async |(shard_id, names)| {
             // A shard without a leader must not use up all the time until the deadline.
             let patience = deadline.saturating_duration_since(Instant::now()) / 2;
-            let answered = self.schedule_progress(shard_id, names, Instant::now() + patience.min(PATIENCE)).await;
+            let query = ScheduleProgressQuery { names, slots: map.slots_of(shard_id) };
+            let answered = self.schedule_progress(shard_id, query, Instant::now() + patience.min(PATIENCE)).await;
             (shard_id, answered)
         });
         let mut response = ListSchedulesResponse::default();
@@ -128,6 +131,9 @@ impl ClusterNode {
                 Ok(result) => {
                     progress.insert(shard_id, result);
                 }
+                Err(failure) if self.has_newer_map(&map, &failure) => {
+                    return Box::pin(self.list_schedules(ListSchedulesRequest {}, deadline)).await;
+                }
                 Err(failure) => {
                     tracing::debug!(shard = shard_id, %failure, "does not say how far its schedules got");
                     response.unreachable_shard_ids.push(shard_id);
@@ -135,7 +141,7 @@ impl ClusterNode {
             }
         }
         for schedule in schedules {
-            let shard_id = self.shard_of(&schedule.key)?;
+            let shard_id = map.shard_of(&schedule.key);
             let of_shard = progress.get_mut(&shard_id);
             response.schedules.push(match of_shard {
                 Some(result) => {
@@ -160,11 +166,11 @@ impl ClusterNode {
     async fn schedule_progress(
         &self,
         shard_id: u32,
-        names: Vec<String>,
+        query: ScheduleProgressQuery,
         deadline: Instant,
     ) -> Result<ScheduleProgressResult, Failure> {
         let query = Query {
-            kind: Some(query::Kind::ScheduleProgress(ScheduleProgressQuery { names })),
+            kind: Some(query::Kind::ScheduleProgress(query)),
             consistency: ReadConsistency::Linearizable.into(),
         };
         match self.query(shard_id, &query, deadline, true).await?.value.kind {

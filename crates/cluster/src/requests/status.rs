@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use cirrus_evaluator::catalog::CATALOG_SHARD;
-use cirrus_proto::routing::slots_of_shard;
 use cirrus_proto::v1::{NodeDetails, NodeStatus, ShardStatus, SlotRange, StatusResponse, StatusScope};
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_replication::Shard;
@@ -50,15 +49,19 @@ impl ClusterNode {
                 ..NodeStatus::default()
             })
             .collect();
-        let shard_count = membership.map_or(0, |membership| membership.shard_count);
-        let shard_ids = if membership.is_some() { CATALOG_SHARD..shard_count + 1 } else { 0..0 };
-        let shards = shard_ids
-            .map(|shard_id| match self.replication.shard(shard_id) {
-                Some(shard) => self.replica_status(&shard),
+        self.notice_splits(&layout);
+        let map = self.shard_map().ok();
+        let data_shards = map.iter().flat_map(|map| map.shards()).map(|(shard_id, slots)| (shard_id, Some(slots)));
+        let shards = map
+            .iter()
+            .map(|_| (CATALOG_SHARD, None))
+            .chain(data_shards)
+            .map(|(shard_id, slots)| match self.replication.shard(shard_id) {
+                Some(shard) => self.replica_status(&shard, slots),
                 None => {
                     let problem = lost.get(&shard_id).cloned().unwrap_or_default();
                     let role = if problem.is_empty() { "none" } else { "lost" }.to_owned();
-                    let slots = slots(shard_id, shard_count);
+                    let slots = Vec::from_iter(slots);
                     let view = self.leader_of(shard_id);
                     let (term, leader_node_id) = (view.term, view.leader.map_or(0, |node| node.node_id));
                     let voters = layout.shards.get(&shard_id).map(|shard| shard.voters.clone()).unwrap_or_default();
@@ -115,15 +118,17 @@ impl ClusterNode {
         status
     }
 
-    pub(super) fn replica_status(&self, shard: &Shard) -> ShardStatus {
-        let shard_count = self.membership.get().map_or(1, |membership| membership.shard_count);
+    pub(super) fn replica_status(&self, shard: &Shard, slots: Option<SlotRange>) -> ShardStatus {
+        let layout = self.layout();
         let (report, sizes) = (shard.report(), shard.state().statistics());
         let view = shard.leader().borrow().clone();
         // A leader that has lost its quorum still considers itself the leader. Report it as a candidate, since it does not work.
         let role = if view.is_overdue && report.role == "leader" { "candidate" } else { report.role };
         ShardStatus {
             shard_id: shard.id(),
-            slots: slots(shard.id(), shard_count),
+            slots: Vec::from_iter(slots),
+            split_reason: slots.and_then(|slots| self.split_reasons.lock().of(slots, &layout)).unwrap_or_default(),
+            has_leftovers: shard.own_slots().is_ok_and(|own| own.is_some_and(|own| own.has_leftovers)),
             leader_node_id: view.leader.map_or(0, |node| node.node_id),
             term: report.term,
             changing: report.is_changing || report.membership_index > report.applied_index,
@@ -144,12 +149,4 @@ impl ClusterNode {
 
 fn process_cpu() -> Duration {
     clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).expect("every process has a CPU clock").into()
-}
-
-fn slots(shard_id: u32, shard_count: u32) -> Vec<SlotRange> {
-    if shard_id == CATALOG_SHARD {
-        return Vec::new();
-    }
-    let (first, last) = slots_of_shard(shard_id, shard_count);
-    vec![SlotRange { first: first.into(), last: last.into() }]
 }

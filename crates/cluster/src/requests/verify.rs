@@ -45,7 +45,7 @@ impl ClusterNode {
         let Some(shard) = self.replication.shard(shard_id) else { return DescribeReplicaResponse::default() };
         let applied = shard.state().applied();
         DescribeReplicaResponse {
-            replica: Some(self.replica_status(&shard)),
+            replica: Some(self.replica_status(&shard, self.shard_map().ok().and_then(|map| map.slots_of(shard_id)))),
             applied: applied.log_id,
             membership: Some(applied.membership),
         }

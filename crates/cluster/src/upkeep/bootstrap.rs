@@ -19,7 +19,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
     Command, GreetRequest, GreetResponse, JoinRequest, JoinResponse, NodeIdentity, RegisterNode,
 };
-use cirrus_proto::{Failure, Reason, counted, feature_level};
+use cirrus_proto::{Failure, Reason, ShardMap, counted, feature_level};
 use cirrus_replication::{Node, WantedReplica};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::mpsc;
@@ -237,9 +237,10 @@ pub(crate) async fn begin_wanted(node: Arc<ClusterNode>, mut wanted: mpsc::Recei
     while let Some(replica) = wanted.recv().await {
         let shard_id = replica.shard_id();
         // An outdated node, which runs on an older copy of its data, must not take part. This has already been logged.
-        let exists = node.replication.outdated().is_none()
-            && node.membership.get().is_some_and(|membership| shard_id <= membership.shard_count);
-        if exists && let Err(failure) = node.replication.begin_replica(replica).await {
+        if node.replication.outdated().is_none()
+            && node.accepts_empty_replica(shard_id)
+            && let Err(failure) = node.replication.begin_replica(replica).await
+        {
             tracing::error!(shard = shard_id, %failure, "a replica does not begin");
             // Pause, since the leader repeats its request many times a second.
             tokio::time::sleep(RETRY_PAUSE).await;
@@ -336,7 +337,7 @@ impl ClusterNode {
             self.replication.admit(&greeting)?;
         }
         self.register(joining).await?;
-        Ok(JoinResponse { cluster_id: membership.cluster_id.clone(), shard_count: membership.shard_count })
+        Ok(JoinResponse { cluster_id: membership.cluster_id.clone(), shard_count: membership.first_shard_count })
     }
 
     /// Verifies a registration, since anybody may claim to be a node: greets the node at its stated address, and checks that no other
@@ -396,7 +397,7 @@ impl ClusterNode {
             }
             Some(Kind::ChangeLayout(change)) => self.check_forwarded_change(change).map(|()| true)?,
             Some(Kind::RequireCatalog(_)) => return Ok(()),
-            Some(Kind::CreateCluster(_) | Kind::SweepExpired(_)) => {
+            Some(Kind::CreateCluster(_) | Kind::SweepExpired(_) | Kind::SplitShard(_) | Kind::SweepLeftovers(_)) => {
                 return Err(Failure::invalid_field("command", "is proposed by a shard's own leader only"));
             }
             Some(
@@ -455,7 +456,12 @@ impl ClusterNode {
         self.forwarder.set_cluster(cluster_id);
         self.evaluators.follow_catalog(&self.replication, shard_count);
         // A node never changes its cluster, so if this fails, the same values have already been set.
-        let cluster_id = cluster_id.to_owned();
-        let _ = self.membership.set(crate::node::Membership { cluster_id, shard_count, since: Instant::now() });
+        let (cluster_id, shard_map) = (cluster_id.to_owned(), Arc::new(ShardMap::even(shard_count)).into());
+        let _ = self.membership.set(crate::node::Membership {
+            cluster_id,
+            first_shard_count: shard_count,
+            shard_map,
+            since: Instant::now(),
+        });
     }
 }

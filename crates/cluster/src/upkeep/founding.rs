@@ -147,7 +147,8 @@ async fn advance(node: &Arc<ClusterNode>, founding: &Founding, began: Instant) -
     while began.elapsed() < LINKS_BOUND && !others.clone().all(|other| linked(&other)) {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    for (shard_id, shard) in node.replication.shards() {
+    // A shard that was split off has its members already, even if its replica here is still empty.
+    for (shard_id, shard) in node.replication.shards().into_iter().filter(|(id, _)| *id <= founding.shard_count) {
         let holders = holders(&founders, shard_id);
         let begins_it = holders.get(shard_id as usize % holders.len().max(1)).map(|first| first.node_id);
         if begins_it == Some(node.config.node_id) || began.elapsed() > OTHERS_TURN {

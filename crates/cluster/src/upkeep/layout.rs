@@ -44,6 +44,7 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
             tracing::error!(%failure, "cannot put the cluster's layout into force");
             tokio::time::sleep(RETRY_PAUSE).await;
         }
+        node.notice_splits(&node.layout());
         if node.layout.read().read_at < next {
             tokio::time::sleep_until(until).await;
         }
@@ -54,6 +55,9 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
 pub(crate) async fn learn(node: &ClusterNode) -> Result<(), Failure> {
     let Some(catalog) = node.replication.shard(CATALOG_SHARD) else { return Ok(()) };
     let applied = || catalog.state().applied().log_id.map_or(0, |applied| applied.index);
+    if applied() <= node.layout.read().read_at {
+        return Ok(());
+    }
     let (read_at, layout) = loop {
         let (before, layout) = (applied(), catalog::layout(&catalog.view())?);
         if applied() == before {
@@ -64,6 +68,8 @@ pub(crate) async fn learn(node: &ClusterNode) -> Result<(), Failure> {
     if level > node.replication.feature_level() {
         raise_feature_level(node, level).await?;
     }
+    // The map comes first, so that it is never older than the layout.
+    node.notice_splits(&layout);
     let mut known = node.layout.write();
     // A replica of the catalog that is filled again passes through earlier layouts.
     if read_at > known.read_at {

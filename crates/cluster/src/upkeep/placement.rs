@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_engine::ShardHead;
+use cirrus_machine::threads;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, RequireCatalog};
+use cirrus_proto::internal::v1::{Command, RequireCatalog, SplitShard};
 use cirrus_proto::{Failure, feature_level};
-use cirrus_replication::{Shard, ShardReport};
+use cirrus_replication::{MemoryView, Shard, ShardReport, StateView};
 use tokio::time::Instant;
 
 use super::layout::KnownLayout;
@@ -40,8 +41,7 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
         for (shard_id, shard) in &shards {
             let is_settled =
                 *hand_over_from.entry(*shard_id).or_insert_with(|| Instant::now() + LEADER_SETTLE) <= Instant::now();
-            let report = shard.report();
-            let step = next_step(*shard_id, &report, &goal(&node, shard, &report, &known, &around), &around);
+            let step = step_of(&node, shard, &known, &around).await;
             steps
                 .extend(step.filter(|step| is_settled || !matches!(step, Step::HandOver(_))).map(|step| (shard, step)));
         }
@@ -79,17 +79,46 @@ fn look_around(node: &ClusterNode, known: &KnownLayout, connected_since: &mut BT
     }
 }
 
-fn goal(node: &ClusterNode, shard: &Shard, report: &ShardReport, known: &KnownLayout, around: &Surroundings) -> Goal {
-    // A leader whose catalog lags would undo what an earlier leader has done.
-    let is_current = ShardHead::load(&shard.view()).is_ok_and(|head| head.catalog_index <= known.read_at);
-    match known.layout.shards.get(&shard.id()) {
-        Some(wanted) if is_current => {
-            Goal { voters: wanted.voters.iter().copied().collect(), leader: Some(wanted.leader) }
-        }
-        None if is_current && node.replication.feature_level() < feature_level::LAYOUT => {
-            Goal::first_nodes(shard.id(), report, around)
-        }
-        _ => Goal::unchanged(report),
+async fn step_of(node: &ClusterNode, shard: &Shard, known: &KnownLayout, around: &Surroundings) -> Option<Step> {
+    let report = shard.report();
+    if let Some(split) = announced_split(node, shard, known).filter(|_| !report.is_changing) {
+        return Some(Step::Split(split));
+    }
+    let step = next_step(shard.id(), &report, &goal(node, shard.id(), &report, known, around), around)?;
+    // A leader whose catalog lags would undo what an earlier leader has done. Reading the head rarely needs the disk.
+    let in_memory = ShardHead::load(&MemoryView::new(shard.state()));
+    let head = match in_memory {
+        Ok(head) => Ok(head),
+        Err(_) => load_head(shard).await,
+    };
+    match head.inspect_err(|failure| tracing::warn!(shard = shard.id(), %failure, "placement: the state is unreadable"))
+    {
+        Ok(head) if head.catalog_index <= known.read_at => Some(step),
+        _ => next_step(shard.id(), &report, &Goal::unchanged(&report), around),
+    }
+}
+
+/// Gives up soon, since a node whose disk hangs must still hand over its shards.
+async fn load_head(shard: &Shard) -> Result<ShardHead, Failure> {
+    let state = shard.state().clone();
+    let loading = tokio::time::timeout(TICK, threads::spawn_blocking(move || ShardHead::load(&StateView(&state))));
+    loading.await.map_err(Failure::internal)?.map_err(Failure::internal)?
+}
+
+/// Returns the running split if it concerns this shard, and the new shard does not exist yet.
+fn announced_split(node: &ClusterNode, shard: &Shard, known: &KnownLayout) -> Option<SplitShard> {
+    let new_shard_id = known.layout.running_split().filter(|split| split.shard_id == shard.id())?.new_shard_id;
+    let map = node.shard_map().ok().filter(|map| map.shard_count() < new_shard_id)?;
+    let is_due =
+        shard.own_slots().ok()?.is_none_or(|own| own.shard_count < new_shard_id) && !node.replication.disk().hangs();
+    is_due.then(|| SplitShard { new_shard_id, slots: map.slots_of(shard.id()) })
+}
+
+fn goal(node: &ClusterNode, shard_id: u32, report: &ShardReport, known: &KnownLayout, around: &Surroundings) -> Goal {
+    match known.layout.shards.get(&shard_id) {
+        Some(wanted) => Goal { voters: wanted.voters.iter().copied().collect(), leader: Some(wanted.leader) },
+        None if node.replication.feature_level() < feature_level::LAYOUT => Goal::first_nodes(shard_id, report, around),
+        None => Goal::unchanged(report),
     }
 }
 
@@ -97,11 +126,13 @@ async fn take(shard: &Shard, step: Step, known: &KnownLayout, around: &Surroundi
     tracing::info!(shard = shard.id(), ?step, "placement");
     let member =
         |id| around.members.get(&id).cloned().ok_or_else(|| Failure::internal(format!("node {id} is unknown")));
-    let follows_layout =
-        matches!(step, Step::AddLearner(_) | Step::Promote(_) | Step::Demote { .. } | Step::RemoveLearner(_));
+    let follows_layout = matches!(
+        step,
+        Step::AddLearner(_) | Step::Promote(_) | Step::Demote { .. } | Step::RemoveLearner(_) | Step::Split(_)
+    );
     if follows_layout && known.layout.version > 0 {
-        // Record in the shard on which layout the step is based, for the check in `goal`.
-        let require = Kind::RequireCatalog(RequireCatalog { catalog_index: known.read_at });
+        // Record in the shard on which layout the step is based, for the check in `step_of`.
+        let require = Kind::RequireCatalog(RequireCatalog { catalog_index: known.read_at, slots: None });
         shard.execute(Command { kind: Some(require) }, Instant::now() + CHANGE_BOUND).await?;
     }
     match step {
@@ -112,6 +143,10 @@ async fn take(shard: &Shard, step: Step, known: &KnownLayout, around: &Surroundi
         Step::RemoveLearner(id) => shard.remove_learner(id, CHANGE_BOUND).await,
         Step::RemoveIdleLearners => shard.remove_idle_learners(CHANGE_BOUND).await,
         Step::UpdateNode(id) => shard.update_node(member(id)?, CHANGE_BOUND).await,
+        Step::Split(split) => shard
+            .execute(Command { kind: Some(Kind::SplitShard(split)) }, Instant::now() + CHANGE_BOUND)
+            .await
+            .map(drop),
         Step::HandOver(id) => shard.transfer_leader(id, HAND_OVER_BOUND).await,
     }
 }

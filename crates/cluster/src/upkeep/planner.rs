@@ -50,18 +50,21 @@ fn leading(node: &ClusterNode) -> Option<u64> {
     (!matches!(catalog::cluster(&shard.view()), Ok(None))).then(|| shard.applied_next())
 }
 
-/// Returns whether moves are running.
+/// Returns whether moves or a split are running.
 async fn plan(node: &ClusterNode, silent_since: &mut BTreeMap<u64, Instant>) -> Result<bool, Failure> {
     // Read the layout first, so that all reports are newer than it.
     layout::learn(node).await?;
     let before = node.layout();
     let survey = node.survey().await;
-    if node.replication.feature_level() < feature_level::MAX {
+    let level = node.replication.feature_level();
+    if level < feature_level::MAX {
         let agrees =
             |details: &NodeDetails| details.feature_level_max >= feature_level::MAX && !details.preserve_downgrade;
         if survey.merged().nodes.iter().all(|node| node.details.as_ref().is_some_and(agrees)) {
             node.raise_feature_level(Instant::now() + COMMAND_BOUND).await?;
         }
+    }
+    if level < feature_level::LAYOUT {
         return Ok(false);
     }
     let mut observed = survey.observed();
@@ -75,5 +78,5 @@ async fn plan(node: &ClusterNode, silent_since: &mut BTreeMap<u64, Instant>) -> 
     if draft.layout != *before {
         node.store_layout(&draft, Instant::now() + COMMAND_BOUND, false).await?;
     }
-    Ok(draft.running().next().is_some())
+    Ok(draft.running().next().is_some() || draft.layout.running_split().is_some())
 }

@@ -15,7 +15,7 @@ use cirrus_engine::schedules::{self, Next};
 use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, RunSchedule, ScheduleTurn, reply};
-use cirrus_proto::v1::Schedule;
+use cirrus_proto::v1::{Schedule, SlotRange};
 use cirrus_proto::{Advice, Failure};
 use cirrus_replication::Shard;
 use futures::StreamExt as _;
@@ -60,6 +60,8 @@ struct Runner {
 struct Known {
     /// The index after the last entry that the replica had applied when the schedules were read.
     applied_next: u64,
+    /// The number of shards at that time.
+    shard_count: u32,
     /// Increases with each change.
     edition: u64,
     /// The schedules of each shard.
@@ -128,19 +130,19 @@ impl Runner {
         }
     }
 
-    /// Reads the schedules again if the catalog has changed.
+    /// Reads the schedules again if the catalog or the shard map has changed.
     fn refresh(&mut self) -> Result<(), Failure> {
         let Some(replica) = self.node.replication.shard(CATALOG_SHARD) else { return Ok(()) };
         // Read the index first, so that the next refresh notices entries that are applied in the meantime.
-        let applied_next = replica.applied_next();
-        if applied_next == self.known.applied_next || self.node.membership.get().is_none() {
+        let (applied_next, shard_count) = (replica.applied_next(), self.node.shard_count());
+        if (applied_next, shard_count) == (self.known.applied_next, self.known.shard_count) || shard_count == 0 {
             return Ok(());
         }
         let mut schedules: BTreeMap<u32, Vec<Arc<Schedule>>> = BTreeMap::new();
         for schedule in catalog::schedules(&replica.view())? {
             schedules.entry(self.node.shard_of(&schedule.key)?).or_default().push(Arc::new(schedule));
         }
-        self.known.applied_next = applied_next;
+        (self.known.applied_next, self.known.shard_count) = (applied_next, shard_count);
         if schedules != self.known.schedules {
             self.known.schedules = schedules;
             self.known.edition += 1;
@@ -234,7 +236,8 @@ async fn round(shard: Arc<Shard>, due: Vec<Arc<Schedule>>, there: Option<HashSet
 async fn take_turn(shard: &Shard, schedule: &Schedule) -> Result<Turn, Failure> {
     let mut done = None;
     if let Next::Run(_) = next(shard, schedule)?.0 {
-        done = Some(propose(shard, &schedule.name, false).await?);
+        let slots = Some(SlotRange::of_key(&schedule.key));
+        done = Some(propose(shard, RunSchedule { name: schedule.name.clone(), slots, ..Default::default() }).await?);
     }
     let (next, now_ms) = next(shard, schedule)?;
     let wait = match next {
@@ -252,8 +255,8 @@ fn next(shard: &Shard, schedule: &Schedule) -> Result<(Next, u64), Failure> {
     Ok((schedules::next(schedule, progress.as_ref(), head.clock_ms), head.clock_ms))
 }
 
-async fn propose(shard: &Shard, name: &str, forget: bool) -> Result<ScheduleTurn, Failure> {
-    let kind = Kind::RunSchedule(RunSchedule { name: name.to_owned(), catalog_index: 0, forget });
+async fn propose(shard: &Shard, turn: RunSchedule) -> Result<ScheduleTurn, Failure> {
+    let kind = Kind::RunSchedule(turn);
     let executed = shard.execute(Command { kind: Some(kind) }, Instant::now() + COMMAND_BOUND).await?;
     match executed.reply.kind {
         Some(reply::Kind::ScheduleTurn(turn)) => Ok(turn),
@@ -272,7 +275,9 @@ async fn forget_gone(shard: &Shard, there: &HashSet<u64>) -> bool {
         }
     };
     for (name, _) in gone {
-        if let Err(failure) = propose(shard, &name, true).await {
+        if let Err(failure) =
+            propose(shard, RunSchedule { name: name.clone(), forget: true, ..Default::default() }).await
+        {
             report(shard, &name, &failure);
             return false;
         }

@@ -16,6 +16,7 @@ pub(crate) fn describe() {
     metrics::describe_gauge!("cirrus_shard_has_leader", "Whether this node knows a leader of the shard");
     metrics::describe_gauge!("cirrus_replica_lag_entries", "On the leader: entries that the slowest voter lacks");
     metrics::describe_gauge!("cirrus_shard_missing_replicas", "On the leader: voters that are down or lost their data");
+    metrics::describe_counter!("cirrus_requests_rerouted_total", "Requests that reached a shard after its split");
     metrics::describe_counter!("cirrus_expired_total", "Values and sessions that were removed after they had expired");
     metrics::describe_gauge!(
         "cirrus_disk_wait_seconds",
@@ -41,7 +42,7 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
         for gone in recorded.difference(&here) {
             record(*gone, 0, 0);
         }
-        for shard_id in node.membership.get().into_iter().flat_map(|cluster| 0..=cluster.shard_count) {
+        for shard_id in node.membership.get().into_iter().flat_map(|_| 0..=node.shard_count()) {
             record_health(&node, shard_id);
         }
         recorded = here;

@@ -233,7 +233,8 @@ impl Caller {
             self.quick.record(&request.procedure, None);
             return Err(Stopped::TooLong);
         }
-        let scope = ShardScope::new(self.shard_id, chosen.found.shard_count, &request.key);
+        let scope =
+            ShardScope::new(self.shard_id, self.catalog.slots_of(self.shard_id, transaction.head())?, &request.key);
         let ProcedureName { library, function, .. } = chosen.procedure;
         let invocation = Invocation {
             library: &runnable.source,

@@ -4,9 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use cirrus_procedures::CallControl;
-use cirrus_proto::Failure;
-use cirrus_proto::routing::shard_of_key;
 use cirrus_proto::v1::RunningCall;
+use cirrus_proto::{Failure, ShardMap};
 use parking_lot::Mutex;
 
 /// Identifies one of a node's Luau runtimes.
@@ -27,7 +26,7 @@ impl CallControls {
         self.0.lock().insert(runtime, control);
     }
 
-    pub(crate) fn running(&self, node_id: u64, shard_count: u32) -> Vec<RunningCall> {
+    pub(crate) fn running(&self, node_id: u64, map: &ShardMap) -> Vec<RunningCall> {
         let controls = self.0.lock();
         let running = controls.iter().filter_map(|(&runtime, control)| Some((runtime, control.running()?)));
         let calls = running.map(|(runtime, call)| RunningCall {
@@ -35,7 +34,7 @@ impl CallControls {
             node_id,
             shard_id: match runtime {
                 RuntimeId::Shard(shard_id) => shard_id,
-                RuntimeId::Reader(_) => shard_of_key(&call.key, shard_count),
+                RuntimeId::Reader(_) => map.shard_of(&call.key),
             },
             procedure: format!("{}.{}", call.library, call.function),
             library_version: call.version,

@@ -63,7 +63,11 @@ pub(crate) fn change_layout(
         let failure = Failure::new(Reason::NotReady, "another change to the cluster came first");
         return Err(failure.retry_after(Duration::from_millis(20)));
     }
-    raise_feature_level(command.feature_level, transaction)?;
+    let stored = Reads::get(transaction, CLUSTER_KEY)?;
+    let stored = stored.ok_or_else(|| Failure::new(Reason::NotReady, "the cluster is being created"))?;
+    let cluster: pb::StoredCluster = decode("cluster entry", stored)?;
+    check_splits(&layout, &before, cluster.shard_count)?;
+    raise_feature_level(cluster, command.feature_level, transaction)?;
     check(&layout, &before, transaction)?;
     for node_id in &layout.removed_node_ids[before.removed_node_ids.len()..] {
         transaction.remove(Table::Catalog, node_key(*node_id))?;
@@ -80,10 +84,11 @@ pub(crate) fn change_layout(
     Ok(reply::Kind::Done(pb::Done {}))
 }
 
-fn raise_feature_level(level: u32, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
-    let stored = Reads::get(transaction, CLUSTER_KEY)?;
-    let stored = stored.ok_or_else(|| Failure::new(Reason::NotReady, "the cluster is being created"))?;
-    let cluster: pb::StoredCluster = decode("cluster entry", stored)?;
+fn raise_feature_level(
+    cluster: pb::StoredCluster,
+    level: u32,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
     let (first, last) = (feature_level::LAYOUT, feature_level::MAX);
     if !(first..=last).contains(&level.max(cluster.feature_level)) {
         return Err(Failure::invalid_field("feature_level", format!("must be {first} to {last}, not {level}")));
@@ -93,6 +98,19 @@ fn raise_feature_level(level: u32, transaction: &mut Transaction<'_>) -> Result<
         transaction.write(Table::Catalog, Bytes::from_static(CLUSTER_KEY), raised.encode_to_vec().into())?;
     }
     Ok(())
+}
+
+/// Checks that the shard map only grows, by the split that was running.
+fn check_splits(layout: &StoredLayout, before: &StoredLayout, first_shard_count: u32) -> Result<(), Failure> {
+    let follows = match (layout.splits.strip_prefix(&before.splits[..]), before.running_split()) {
+        (Some([]), running) => running.is_none() || running == layout.running_split(),
+        (Some([completed]), Some(running)) => *completed == running.shard_id,
+        _ => false,
+    };
+    if !follows || layout.planned_splits.iter().skip(1).any(|split| split.running) {
+        return Err(Failure::invalid_field("layout", "splits run one at a time, and cannot be undone"));
+    }
+    layout.shard_map(first_shard_count, usize::MAX).map(drop)
 }
 
 /// Checks what every reader of the layout relies on.

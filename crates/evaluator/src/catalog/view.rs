@@ -3,12 +3,12 @@
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use cirrus_engine::ShardHead;
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::name::ProcedureName;
-use cirrus_proto::routing::shard_of_key;
-use cirrus_proto::v1::Schedule;
+use cirrus_proto::v1::{Schedule, SlotRange};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Replication, StateView};
 use cirrus_sql::Schema;
@@ -31,6 +31,7 @@ const ENTRY_WAIT: Duration = Duration::from_secs(5);
 /// Access to this node's replica of the catalog, which exists once the node belongs to a cluster.
 #[derive(Default)]
 pub(crate) struct CatalogHandle {
+    /// With the number of shards that the cluster had at first.
     replication: OnceLock<(Weak<Replication>, u32)>,
     libraries: LibraryCache,
     schemas: SchemaCache,
@@ -40,7 +41,6 @@ pub(crate) struct CatalogHandle {
 pub(crate) struct Found {
     pub(crate) runnable: Arc<Runnable>,
     terms: Terms,
-    pub(crate) shard_count: u32,
 }
 
 impl Found {
@@ -58,6 +58,14 @@ impl CatalogHandle {
     pub(crate) fn set(&self, replication: &Arc<Replication>, shard_count: u32) {
         // If this fails, the same values were already set: neither changes while the node runs.
         let _ = self.replication.set((Arc::downgrade(replication), shard_count));
+    }
+
+    /// Returns the slots of the data shard with this head.
+    pub(crate) fn slots_of(&self, shard_id: u32, head: &ShardHead) -> Result<SlotRange, Failure> {
+        let first = || self.replication.get().filter(|(_, count)| (1..=*count).contains(&shard_id));
+        let slots =
+            head.own_slots.map(|own| own.range()).or_else(|| Some(SlotRange::at_founding(shard_id, first()?.1)));
+        slots.ok_or_else(|| Failure::new(Reason::NotReady, format!("the replica of shard {shard_id} is still empty")))
     }
 
     /// Waits until this node's catalog has reached the log index that the command names, if any. The index comes from another node and may
@@ -97,26 +105,26 @@ impl CatalogHandle {
         index: u64,
         wait: Duration,
     ) -> Result<Found, Failure> {
-        let (applied_next, state, shard_count) = self.at_least(index, wait)?;
+        let (applied_next, state) = self.at_least(index, wait)?;
         let view = StateView(&state);
         let (runnable, terms) = self.libraries.runnable(&Committed(&view), applied_next, procedure, key)?;
-        Ok(Found { runnable, terms, shard_count })
+        Ok(Found { runnable, terms })
     }
 
-    /// Returns the schedule with this name if its key is in the shard, and a catalog index that includes it. First blocks, for at most
+    /// Returns the schedule with this name if its key is in `slots`, and a catalog index that includes it. First blocks, for at most
     /// `wait`, until this node has applied the catalog up to `index`.
     pub(crate) fn schedule(
         &self,
         name: &str,
-        shard_id: u32,
+        slots: SlotRange,
         index: u64,
         wait: Duration,
     ) -> Result<(Option<Schedule>, u64), Failure> {
-        let (_, state, shard_count) = self.at_least(index, wait)?;
+        let (_, state) = self.at_least(index, wait)?;
         let schedule = schedules::find(&Committed(&StateView(&state)), name)?;
         // Read the index after the schedule, so that it covers the state from which the schedule was read.
         let catalog_index = state.applied().log_id.map_or(0, |applied| applied.index);
-        Ok((schedule.filter(|schedule| shard_of_key(&schedule.key, shard_count) == shard_id), catalog_index))
+        Ok((schedule.filter(|schedule| slots.has_key(&schedule.key)), catalog_index))
     }
 
     /// Whether the procedure is declared read-only, according to this node's current catalog.
@@ -136,27 +144,24 @@ impl CatalogHandle {
         wait: Duration,
         limits: &SqlLimits,
     ) -> Result<Option<Arc<Schema>>, Failure> {
-        let (applied_next, state, _) = self.at_least(index, wait)?;
+        let (applied_next, state) = self.at_least(index, wait)?;
         self.schemas.schema(&Committed(&StateView(&state)), applied_next, dbname, limits)
     }
 
     /// Calls `read` with this node's current replica of the catalog.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&dyn Reads) -> Result<T, Failure>) -> Result<T, Failure> {
-        let (_, state, _) = self.at_least(0, Duration::ZERO)?;
+        let (_, state) = self.at_least(0, Duration::ZERO)?;
         read(&Committed(&StateView(&state)))
     }
 
-    /// Returns the next index that the catalog will apply, a state that is at least as new, and the shard count.
-    fn at_least(&self, index: u64, wait: Duration) -> Result<(u64, Arc<ShardState>, u32), Failure> {
-        let replica = self
-            .replication
-            .get()
-            .and_then(|(replication, shard_count)| Some((replication.upgrade()?.shard(CATALOG_SHARD)?, *shard_count)));
+    /// Returns the next index that the catalog will apply, and a state that is at least as new.
+    fn at_least(&self, index: u64, wait: Duration) -> Result<(u64, Arc<ShardState>), Failure> {
+        let replica = self.replication.get().and_then(|(replication, _)| replication.upgrade()?.shard(CATALOG_SHARD));
         match replica {
-            Some((shard, shard_count)) if index == 0 || shard.block_until_applied(index, Instant::now() + wait) => {
+            Some(shard) if index == 0 || shard.block_until_applied(index, Instant::now() + wait) => {
                 // Read the index first, so that the state is at least as new.
                 let applied_next = shard.applied_next();
-                Ok((applied_next, shard.state().clone(), shard_count))
+                Ok((applied_next, shard.state().clone()))
             }
             _ => Err(not_reached(index, wait)),
         }

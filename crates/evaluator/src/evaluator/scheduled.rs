@@ -27,7 +27,8 @@ impl ShardEvaluator {
         }
         transaction.require_catalog(request.catalog_index);
         let required = transaction.head().catalog_index;
-        let (schedule, catalog_index) = self.catalog.schedule(&request.name, self.shard_id, required, CATALOG_WAIT)?;
+        let slots = self.catalog.slots_of(self.shard_id, transaction.head())?;
+        let (schedule, catalog_index) = self.catalog.schedule(&request.name, slots, required, CATALOG_WAIT)?;
         let Some(schedule) = schedule else {
             // The schedule was deleted while this command waited. Keep its progress, since the request that deletes the schedule removes
             // and returns it.

@@ -11,7 +11,7 @@ use cirrus_engine::{View, named_database};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{SqlShardList, SqlShardListResult, query, query_result};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::{SqlDatabase, SqlQueryResponse};
+use cirrus_proto::v1::{SlotRange, SqlDatabase, SqlQueryResponse};
 use cirrus_replication::{Shard, ShardClock, SnapshotView};
 use cirrus_sql::{Databases, ListFilter, Request};
 use tokio::time::Instant;
@@ -78,7 +78,16 @@ pub fn export_database(
 ) -> Result<(), Failure> {
     let pinned = shard.state().pin();
     let view = SnapshotView(pinned.snapshot().map_err(Failure::internal)?);
+    check_user(shard, &database.user)?;
     cirrus_sql::export(&view, &database_id(database), limits, visit)
+}
+
+/// Checks that no split has given the user's databases to another shard. Call this after taking a snapshot.
+///
+/// # Errors
+/// NO_LEADER.
+pub fn check_user(shard: &Shard, user: &[u8]) -> Result<(), Failure> {
+    shard.own_slots()?.map_or(Ok(()), |own| own.check([SlotRange::of_user(user)]))
 }
 
 /// Returns the kind and the sizes of a query, for the metrics.
@@ -122,6 +131,7 @@ fn list(view: &dyn View, list: &SqlShardList, limits: &SqlLimits) -> Result<SqlS
         dbfile: request.dbfile,
         user_prefix: request.user_prefix.clone(),
         dbname: request.dbname.clone(),
+        slots: list.slots,
     });
     let after = list.after.as_ref().map(database_id);
     let page = cirrus_sql::list(view, &filter, after.as_ref(), list.count_max as usize, limits)?;

@@ -16,7 +16,7 @@ mod timed;
 
 pub(crate) use self::calls::ReadCalls;
 pub(crate) use self::databases::SqlReads;
-pub use self::databases::export_database;
+pub use self::databases::{check_user, export_database};
 pub(crate) use self::pool::ReadPool;
 pub(crate) use self::query::Reader;
 pub use self::query::await_consistency;

@@ -1,6 +1,6 @@
 //! Answers reads of one shard from this node's replica.
 
-use cirrus_engine::{ExpiryCheck, View, get, shard_scan};
+use cirrus_engine::{ExpiryCheck, View, get, shard_scan, slots_of_query};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::query::Kind;
 use cirrus_proto::internal::v1::{Query, QueryResult, ScheduleList, ScheduleProgressResult, query_result};
@@ -27,11 +27,16 @@ pub(crate) struct Reader {
 impl Reader {
     /// Waits until the replica may be read with the requested consistency, and then reads a consistent snapshot of it.
     pub(crate) async fn answer(&self, shard: &Shard, query: &Query, deadline: Instant) -> Result<QueryResult, Failure> {
-        let consistency = query.consistency();
-        await_consistency(shard, consistency, deadline).await?;
+        await_consistency(shard, query.consistency(), deadline).await?;
+        let answer = self.read_on_time(shard, query, deadline).await;
+        // If the shard has been split by now, its data may be outdated or deleted. Then even a failure may be wrong.
+        shard.own_slots()?.map_or(Ok(()), |own| own.check(slots_of_query(query))).and(answer)
+    }
+
+    async fn read_on_time(&self, shard: &Shard, query: &Query, deadline: Instant) -> Result<QueryResult, Failure> {
         let Timed { answer, relies_on_clock } = self.read(shard, query, ReadTime::Now, deadline).await?;
         // A stale read need not agree with the leader's answers.
-        if !relies_on_clock || consistency == ReadConsistency::Stale {
+        if !relies_on_clock || query.consistency() == ReadConsistency::Stale {
             return answer;
         }
         // Store the clock, and repeat the read with the stored clock. In the meantime, a command may have renewed a value that the first

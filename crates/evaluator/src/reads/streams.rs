@@ -10,6 +10,7 @@ use cirrus_replication::{Shard, SnapshotView};
 use cirrus_sql::{Databases, Part, Request};
 use prost::Message as _;
 
+use super::databases::check_user;
 use crate::catalog::{CATALOG_WAIT, CatalogHandle};
 use crate::databases::messages::{column_message, database_id, row_message, statements};
 use crate::databases::metrics::{Owner, RequestKind, Sizes, SqlMeters};
@@ -31,6 +32,7 @@ pub(crate) fn stream_query(
     let statements = statements(&request.statements, false)?;
     let pinned = shard.state().pin();
     let view = SnapshotView(pinned.snapshot().map_err(Failure::internal)?);
+    check_user(shard, &id.user)?;
     let head = shard.clock().head_now(&view)?;
     let schema = catalog.schema(&id.dbname, head.catalog_index, CATALOG_WAIT, limits)?;
     let sizes = Sizes::of(request.database.as_ref(), &request.statements);

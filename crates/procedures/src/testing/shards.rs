@@ -10,7 +10,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Table};
 use cirrus_proto::name::{ProcedureName, is_name};
 use cirrus_proto::routing::shard_of_key;
-use cirrus_proto::v1::CallRequest;
+use cirrus_proto::v1::{CallRequest, SlotRange};
 use mlua::{Lua, MultiValue, Table as LuaTable, Value};
 
 use super::TestSettings;
@@ -165,7 +165,7 @@ impl<'a> Shards<'a> {
         trace: &Trace,
     ) -> Result<(CallResult, Vec<TestWrite>), Failure> {
         let TestSettings { limits, shard_count, .. } = *self.settings;
-        let scope = ShardScope::new(shard_id, shard_count, &request.key);
+        let scope = ShardScope::new(shard_id, SlotRange::at_founding(shard_id, shard_count), &request.key);
         request.more_keys.iter().try_for_each(|key| scope.check(key))?;
         let view = ShardView { state: &self.state, shard_id, shard_count };
         let mut transaction = Transaction::new(&view, self.head, &limits);

@@ -10,10 +10,13 @@ use cirrus_storage::{ShardState, StorageError};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
+use super::split::prepare_log;
 use super::{Replication, WantedReplica, supervise};
+use crate::lease::Lease;
 use crate::link::Target;
 use crate::log::until_durable;
 use crate::shard::Shard;
+use crate::split::Splits;
 
 /// How long reads may continue on a replica that is being replaced.
 const RETIRED_WITHIN: Duration = Duration::from_secs(10);
@@ -167,7 +170,9 @@ impl Replication {
             let make = self.make_evaluator.clone();
             let make_evaluator = Arc::new(move || make(shard_id));
             let snapshots = self.snapshots_of(shard_id);
-            let shard = Shard::start(&self.context, shard_id, state, snapshots, make_evaluator).await?;
+            let is_new = prepare_log(&self.context.log.shard(shard_id), &state).await.map_err(Failure::internal)?;
+            let (lease, splits) = (Lease::new(is_new), Splits::new(self.children_of(shard_id)));
+            let shard = Shard::start(&self.context, shard_id, state, snapshots, make_evaluator, lease, splits).await?;
             self.groups.insert(shard.clone());
             tokio::spawn(supervise(self.clone(), shard.clone()));
             // If the node was found to be outdated while this replica was opened, all other groups are already stopped. Stop this one, too.

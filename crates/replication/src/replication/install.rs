@@ -1,9 +1,12 @@
 //! Checks a snapshot that a leader has sent, and passes it to the replica's group.
 
+use std::time::Duration;
+
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_storage::Checkpoint;
 use openraft::storage::Snapshot;
+use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 use super::Replication;
@@ -13,7 +16,10 @@ use crate::link::Target;
 use crate::shard::Shard;
 use crate::snapshot::SnapshotSource;
 use crate::snapshot_transfer::{Received, Recipient, receive};
-use crate::types::{AppendRequest, Vote};
+use crate::types::{AppendRequest, LogId, Vote};
+
+/// Time limit for applying the entries up to a split. After that, the leader sends the snapshot again.
+const SPLIT_BOUND: Duration = Duration::from_secs(60);
 
 impl Replication {
     /// Receives a snapshot from a leader and installs it.
@@ -55,9 +61,13 @@ impl Replication {
 }
 
 /// Brings a replica up to the snapshot's last entry. Returns the replica's vote.
-async fn install(shard: &Shard, Received { vote, meta, directory, .. }: Received) -> Result<Vote, Status> {
+async fn install(shard: &Shard, Received { vote, meta, last_split, directory, .. }: Received) -> Result<Vote, Status> {
     let (group, last) = (shard.group(), meta.last_log_id);
     shard.lease().renew();
+    if let Some(split) = last_split {
+        apply_split(shard, vote, split).await?;
+        shard.lease().renew();
+    }
     let last_index = last.map_or(0, |last| last.index);
     let in_log = group.with_raft_state(move |state| state.log_ids.get(last_index)).await.map_err(stopped)?;
     let applied_next = shard.applied_next();
@@ -80,6 +90,20 @@ async fn install(shard: &Shard, Received { vote, meta, directory, .. }: Received
     }
     let snapshot = Snapshot { meta, snapshot: SnapshotSource::Received(directory) };
     Ok(group.install_full_snapshot(vote, snapshot).await.map_err(stopped)?.vote)
+}
+
+/// Applies a committed split if this replica has it in its log. The snapshot would skip the entry. But this replica may be part of the
+/// majority that committed it, and then the new shard's data would be left on a minority.
+async fn apply_split(shard: &Shard, vote: Vote, split: LogId) -> Result<(), Status> {
+    let in_log = shard.group().with_raft_state(move |state| state.log_ids.get(split.index)).await.map_err(stopped)?;
+    if in_log == Some(split) && shard.applied_next() <= split.index {
+        let commit = AppendRequest { vote, prev_log_id: in_log, entries: Vec::new(), leader_commit: in_log };
+        // If the group refuses this leader, it refuses the snapshot as well.
+        if shard.group().append_entries(commit).await.map_err(stopped)?.is_success() {
+            shard.wait_applied(split.index, Instant::now() + SPLIT_BOUND).await.map_err(stopped)?;
+        }
+    }
+    Ok(())
 }
 
 fn stopped(error: impl std::fmt::Display) -> Status {

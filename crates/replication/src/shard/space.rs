@@ -50,6 +50,8 @@ fn stores_data(command: &Command) -> bool {
             | Kind::DeleteSchedule(_)
             | Kind::SqlRemove(_)
             | Kind::SweepExpired(_)
+            | Kind::SweepLeftovers(_)
+            | Kind::SplitShard(_)
             | Kind::RequireCatalog(_)
             | Kind::ChangeLayout(_)
             | Kind::RegisterNode(_),

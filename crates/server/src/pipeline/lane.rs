@@ -56,6 +56,8 @@ pub(super) struct Lane<T> {
     refused: Vec<(u64, Access, T)>,
     /// The number of the last request that was answered.
     answered: Option<u64>,
+    /// The same among the requests whose keys a split may have given to another shard.
+    passed: Option<u64>,
 }
 
 impl<T> Default for Lane<T> {
@@ -69,6 +71,7 @@ impl<T> Default for Lane<T> {
             paused: false,
             refused: Vec::new(),
             answered: None,
+            passed: None,
         }
     }
 }
@@ -148,6 +151,10 @@ impl<T> Lane<T> {
     /// the next request. That request goes to this node, which knows the current leader.
     pub(super) fn relay_answered(&mut self, number: u64) {
         self.answered = self.answered.max(Some(number));
+        self.leave_relay();
+    }
+
+    fn leave_relay(&mut self) {
         self.relayed -= 1;
         if self.relayed == 0 {
             self.leader = None;
@@ -159,6 +166,27 @@ impl<T> Lane<T> {
         self.relayed -= 1;
         (self.leader, self.paused) = (None, true);
         self.refused.push((number, access, request));
+    }
+
+    /// Takes out a request that belongs to another lane now. It had no effect here, at `place`, or else on another node.
+    pub(super) fn withdraw(&mut self, place: Option<Place>) {
+        match place {
+            Some(place) => self.leave(place),
+            None => self.leave_relay(),
+        }
+    }
+
+    pub(super) fn pass(&mut self, number: u64) {
+        self.passed = self.passed.max(Some(number));
+    }
+
+    /// Whether a withdrawn request has been overtaken.
+    pub(super) fn has_passed(&self, number: u64) -> bool {
+        self.passed > Some(number)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.reads + self.commands + self.relayed == 0 && self.waiting.is_empty() && self.refused.is_empty()
     }
 
     /// Ends a pause.

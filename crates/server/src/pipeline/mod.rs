@@ -13,6 +13,7 @@ mod translate;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use cirrus_engine::check_key;
 use cirrus_proto::internal::v1::{Command, query, query_result, reply};
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{GetRequest, PipelineRequest, PipelineResponse};
@@ -39,7 +40,6 @@ use crate::grpc::key_value_client;
 use crate::observation::Rpc;
 use crate::peers::Peers;
 use crate::places::{Origin, Place as ConnectionPlace};
-use crate::routing::check_key;
 
 /// The stream of answers of an open pipeline.
 pub(crate) type Pipeline = Pin<Box<dyn Stream<Item = Result<PipelineResponse, Status>> + Send>>;
@@ -126,6 +126,10 @@ impl Shards for Routes {
         }
     }
 
+    fn shard_count(&self) -> u32 {
+        self.pipelines.edge.node.shard_count()
+    }
+
     fn awaits_leader(&self, shard_id: u32) -> bool {
         self.pipelines.edge.node.awaits_leader(shard_id)
     }
@@ -176,7 +180,10 @@ fn run(edge: &Arc<Edge>, job: Job) -> impl Future<Output = Outcome> + Send + use
                     reply_kind(executed.reply).and_then(|reply| response_of(reply).ok_or_else(mismatched_reply))
                 }
                 Err(failure) if failure.reason == Reason::NotLeader => Err(edge.node.elsewhere(shard_id)),
-                Err(failure) => Err(failure),
+                Err(failure) => {
+                    edge.node.learn_split(&failure);
+                    Err(failure)
+                }
             },
         };
         Outcome { pending, place, result, operation: kept }

@@ -7,6 +7,8 @@
 //! While answers wait to be sent, or too many requests are running, no request is read. As a result, flow control slows down a client that
 //! does not read its answers.
 
+mod splits;
+
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -41,6 +43,8 @@ const ROOM_PAUSE: Duration = Duration::from_millis(10);
 pub(super) trait Shards: Send + Unpin + 'static {
     /// Validates an operation, and returns its shard.
     fn route(&self, operation: &Operation) -> Result<u32, Failure>;
+    /// Returns the number of shards in the map that [`Shards::route`] uses.
+    fn shard_count(&self) -> u32;
     /// Whether a shard without a leader may soon have one.
     fn awaits_leader(&self, shard_id: u32) -> bool;
     /// Whether there is room for more answers that wait for the client.
@@ -110,6 +114,10 @@ pub(super) struct Answering<I, S, R, F> {
     running: FuturesUnordered<F>,
     /// The lanes by shard id. A list is sufficient, since the ids are small and dense.
     lanes: Vec<Lane<(Pending, Operation)>>,
+    /// The number of shards in the map by which the requests in the lanes were routed.
+    shard_count: u32,
+    /// Requests that wait until the lanes are empty, because of a split.
+    held: Vec<(Pending, Operation)>,
     relays: HashMap<Arc<str>, Relay<(Pending, Operation)>>,
     /// The shards whose lanes are paused until `pause` ends.
     paused: Vec<u32>,
@@ -149,6 +157,8 @@ where
     ) -> Self {
         Answering {
             requests,
+            shard_count: shards.shard_count(),
+            held: Vec::new(),
             shards,
             run,
             rpcs,
@@ -216,13 +226,7 @@ where
         let pending = Pending { number, id: request.id, shard_id, kind, size, started: now, access };
         self.in_flight += 1;
         self.in_flight_bytes += size;
-        match access {
-            None => self.run(None, pending, operation),
-            Some(access) => {
-                self.lane(shard_id).arrive(access, (pending, operation));
-                self.advance(shard_id);
-            }
-        }
+        self.dispatch(pending, operation);
     }
 
     fn lane(&mut self, shard_id: u32) -> &mut Lane<(Pending, Operation)> {
@@ -238,11 +242,11 @@ where
         while let Some(step) = self.lane(shard_id).next() {
             match step {
                 Step::Run(place, (pending, operation)) => self.run(Some(place), pending, operation),
-                Step::Relay(leader, (pending, operation)) => self.relay(leader, pending, operation),
-                Step::Overtaken((pending, _)) => {
-                    let text = format!("the leader of shard {shard_id} changed, and a later request came first");
-                    self.answer(pending, response_of_failure(Failure::new(Reason::NotLeader, text)));
+                Step::Relay(_, (pending, operation)) if self.has_moved(&pending, &operation) => {
+                    self.hold(None, pending, operation)
                 }
+                Step::Relay(leader, (pending, operation)) => self.relay(leader, pending, operation),
+                Step::Overtaken((pending, _)) => self.answer_overtaken(pending),
             }
         }
     }
@@ -293,7 +297,17 @@ where
         };
         let number = pending.number;
         let response = match (result, operation) {
-            (Ok(response), _) => response,
+            (Ok(response), Some(operation)) => {
+                self.note_answer(&pending, &operation);
+                response
+            }
+            (Ok(response), None) => response,
+            (Err(Failure { reason: Reason::NoLeader | Reason::NotLeader, .. }), Some(operation))
+                if self.has_moved(&pending, &operation) =>
+            {
+                self.hold(Some(place), pending, operation);
+                return self.advance(shard_id);
+            }
             (Err(failure), Some(operation)) if self.may_try_again(&failure, &pending) => {
                 let leader = leader_of(&failure);
                 let leaderless = leader.is_none();
@@ -387,10 +401,15 @@ where
 
     fn settle_relayed(&mut self, (pending, operation): (Pending, Operation), response: Response) {
         let (shard_id, number) = (pending.shard_id, pending.number);
+        if is_refusal(&response) && self.has_moved(&pending, &operation) {
+            self.hold(None, pending, operation);
+            return self.advance(shard_id);
+        }
         if let Some(access) = pending.access.filter(|_| is_refusal(&response) && self.may_wait(&pending)) {
             self.lane(shard_id).relay_refused(number, access, (pending, operation));
             return self.pause(shard_id);
         }
+        self.note_answer(&pending, &operation);
         self.lane(shard_id).relay_answered(number);
         self.answer(pending, response);
         self.advance(shard_id);
@@ -431,7 +450,7 @@ where
                 return Poll::Ready(Some(Ok(response)));
             }
             let mut progress = this.has_room(context) && (this.collect_local(context) | this.collect_relayed(context));
-            progress |= this.end_pause(context);
+            progress |= this.end_pause(context) | this.release_held();
             // Send the answers before reading more requests.
             if this.ready.is_empty() {
                 progress |= this.read(context);

@@ -31,6 +31,12 @@ pub(crate) trait PageSource: Sync {
         pairs_max: usize,
         bytes_max: usize,
     ) -> impl Future<Output = Result<ShardScanResult, Failure>> + Send;
+
+    /// If a page has failed because of a split, switches to the newer shard map. Returns each new shard, after the shard that had its slots
+    /// until now. Returns any other failure.
+    fn follow_splits(&mut self, failure: Failure) -> Result<Vec<(u32, u32)>, Failure> {
+        Err(failure)
+    }
 }
 
 /// Maximum size of a page.
@@ -140,7 +146,26 @@ impl<S: PageSource> Merge<S> {
         }
         drop(reads);
         for (index, page) in pages {
-            self.accept(index, page?)?;
+            match page {
+                Ok(page) => self.accept(index, page)?,
+                Err(failure) => return self.follow_splits(failure),
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a cursor for each new shard, at the position of the one that has covered its keys so far.
+    fn follow_splits(&mut self, failure: Failure) -> Result<(), Failure> {
+        // The pairs that were read ahead belong to both shards.
+        self.release();
+        for (parent, shard_id) in self.source.follow_splits(failure)? {
+            let next_start = self
+                .cursors
+                .iter()
+                .find(|cursor| cursor.shard_id == parent)
+                .and_then(|cursor| cursor.next_start.clone());
+            self.empty_cursors += usize::from(next_start.is_some());
+            self.cursors.push(Cursor { shard_id, pairs: VecDeque::new(), next_start });
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{ShardScan, ShardScanResult, query, query_result};
 use cirrus_proto::v1::{ScanRequest, ScanResponse};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, ShardMap};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -44,6 +44,7 @@ pub(crate) struct Scans {
 /// Reads the pages of one scan from the shards.
 struct ShardPages {
     edge: Arc<Edge>,
+    map: Arc<ShardMap>,
     end: Bytes,
     keys_only: bool,
     consistency: i32,
@@ -95,10 +96,12 @@ impl Scans {
         check_consistency(request.consistency)?;
         let limits = &self.edge.node.limits();
         let range = KeyRange::of(&request, limits)?;
-        let shard_ids = if range.is_empty() { Vec::new() } else { self.edge.node.shard_ids()? };
+        let map = self.edge.node.shard_map()?;
+        let shard_ids = if range.is_empty() { Vec::new() } else { (1..=map.shard_count()).collect() };
         let page = PageSize { pairs: limits.scan_page_pairs, bytes: limits.scan_page_bytes };
         let source = ShardPages {
             edge: Arc::clone(&self.edge),
+            map,
             end: range.end,
             keys_only: request.keys_only,
             consistency: request.consistency,
@@ -153,6 +156,15 @@ async fn send_pages(
 }
 
 impl PageSource for ShardPages {
+    fn follow_splits(&mut self, failure: Failure) -> Result<Vec<(u32, u32)>, Failure> {
+        if !self.edge.node.has_newer_map(&self.map, &failure) {
+            return Err(failure);
+        }
+        let before = std::mem::replace(&mut self.map, self.edge.node.shard_map()?);
+        let new = self.map.shards().skip(before.shard_count() as usize);
+        Ok(new.map(|(shard_id, slots)| (before.find(slots.first).0, shard_id)).collect())
+    }
+
     async fn page(
         &self,
         shard_id: u32,
@@ -172,6 +184,7 @@ impl PageSource for ShardPages {
             max_pairs: u32::try_from(pairs_max).unwrap_or(u32::MAX),
             max_bytes: u32::try_from(bytes_max).unwrap_or(u32::MAX),
             keys_only: self.keys_only,
+            slots: self.map.slots_of(shard_id),
         };
         let arrival = Arrival { deadline, forwarded: self.forwarded, outlet: self.outlet.clone() };
         match self.edge.query(shard_id, query::Kind::Scan(scan), self.consistency, &arrival).await?.value {

@@ -189,8 +189,7 @@ impl Outflows {
         request.check(edge)?;
         let consistency = ReadConsistency::try_from(request.consistency()).unwrap_or_default();
         let user = &cirrus_engine::named_database(request.database())?.user;
-        let shard_id = edge.node.shard_of_user(user)?;
-        let readable = edge.node.readable(shard_id, consistency, deadline, !is_forwarded(&metadata)).await?;
+        let readable = edge.node.readable(user, consistency, deadline, !is_forwarded(&metadata)).await?;
         let (outflow, stream) = Outflow::new(R::WHAT, deadline, self.idle, admitted);
         match readable {
             Route::Here(shard) => {

@@ -51,6 +51,8 @@ impl World {
                     .iter()
                     .all(|(_, report)| report.voters == ids && report.lost_voters.is_empty() && !report.is_changing)
         };
-        self.damaged.is_empty() && self.are_all_ready() && (0..=self.settings.shards).all(is_complete)
+        let last =
+            nodes.iter().flat_map(|node| node.replication().stored_shards()).fold(self.settings.shards, u32::max);
+        self.damaged.is_empty() && self.are_all_ready() && (0..=last).all(is_complete)
     }
 }

@@ -84,10 +84,10 @@ fn databases_are_listed_by_what_they_are_of_and_in_pages() {
     for count_max in [1, 2, 5, 100] {
         assert_eq!(listed(&ListFilter::default(), count_max), ids.iter().cloned().collect::<Vec<_>>());
     }
-    let filter = ListFilter { dbfile: Some(7), user_prefix: "ann".into(), dbname: None };
+    let filter = ListFilter { dbfile: Some(7), user_prefix: "ann".into(), ..ListFilter::default() };
     let expected: Vec<_> = ids.iter().filter(|id| id.dbfile == 7 && id.user.starts_with(b"ann")).cloned().collect();
     assert_eq!((listed(&filter, 3), expected.len()), (expected, 4));
-    let filter = ListFilter { dbfile: None, user_prefix: "bob".into(), dbname: Some("notes".to_owned()) };
+    let filter = ListFilter { dbfile: None, user_prefix: "bob".into(), dbname: Some("notes".to_owned()), slots: None };
     assert_eq!(listed(&filter, 1), [DatabaseId::new(0, "bob", "notes"), DatabaseId::new(7, "bob", "notes")]);
 
     let page = list(&shard.state, &filter, None, 1, &SqlLimits::DEFAULT).unwrap();

@@ -9,7 +9,8 @@ use std::path::Path;
 
 use cirrus_machine::Disk;
 
-use super::ShardState;
+use super::generation::Generations;
+use super::{ApplyBatch, ShardState};
 use crate::durable_files::{create_directory, remove_directory, replace_file};
 use crate::sealed::{seal_text, unseal_text};
 use crate::{SharedResources, StorageError};
@@ -49,11 +50,34 @@ impl ShardState {
             error => error,
         })
     }
+
+    /// Creates the state of another replica in `directory`: this state plus `batch`. Both share their table files as hard links. Nothing
+    /// may be applied to this state in the meantime.
+    ///
+    /// # Errors
+    /// `Refused` if this state already contains `batch`; `Failed`.
+    pub fn fork(&self, directory: &Path, replica_id: u64, batch: &ApplyBatch) -> Result<Self, StorageError> {
+        remove_directory(&**self.disk(), directory)?;
+        let (_, generation) = Generations::open(self.disk().clone(), directory)?;
+        let live = self.live();
+        live.write_back()?;
+        live.store.checkpoint(&generation)?;
+        let forked = Self::open(directory, &self.resources)?;
+        forked.apply(batch)?;
+        forked.flush()?;
+        // This comes last, so that a directory which a crash has left incomplete belongs to no replica.
+        name(&**self.disk(), directory, replica_id)?;
+        Ok(forked)
+    }
 }
 
 fn begin(disk: &dyn Disk, directory: &Path, replica_id: u64) -> Result<(), StorageError> {
     remove_directory(disk, directory)?;
     create_directory(disk, directory)?;
+    name(disk, directory, replica_id)
+}
+
+fn name(disk: &dyn Disk, directory: &Path, replica_id: u64) -> Result<(), StorageError> {
     replace_file(disk, &directory.join(FILE_NAME), seal_text(&replica_id.to_string()).as_bytes())
 }
 

@@ -243,6 +243,9 @@ impl Cluster for FakeNode {
     async fn get_plan(&self, _: Request<v1::GetPlanRequest>) -> Answer<v1::GetPlanResponse> {
         unused()
     }
+    async fn split_shards(&self, _: Request<v1::SplitShardsRequest>) -> Answer<v1::SplitShardsResponse> {
+        unused()
+    }
     async fn pause_moves(&self, _: Request<v1::PauseMovesRequest>) -> Answer<v1::PauseMovesResponse> {
         unused()
     }

@@ -3,6 +3,7 @@
 mod add;
 mod plan;
 mod settings;
+mod split;
 
 use std::process::ExitCode;
 
@@ -37,6 +38,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
             )
             .await
         }
+        ClusterCommand::Split(args) => split::run(global, args).await,
         ClusterCommand::Plan { wait } => plan::run(global, wait).await,
         ClusterCommand::Events { limit } => events(global, limit).await,
         ClusterCommand::Pause => pause(global, false).await,

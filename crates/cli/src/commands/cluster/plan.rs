@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use cirrus_client::Client;
-use cirrus_client::v1::{Move, NodeState, Plan};
+use cirrus_client::v1::{Move, NodeState, Plan, Split};
 use cirrus_proto::counted;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
@@ -22,7 +22,10 @@ const LINE_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) async fn run(global: &Global, waits: bool) -> Outcome {
     let client = global.client().await?;
     if waits {
-        wait(global, &client, |plan| Ok((!plan.moves.is_empty() || plan.incomplete).then(|| remaining(plan)))).await?;
+        wait(global, &client, |plan| {
+            Ok((!plan.moves.is_empty() || !plan.splits.is_empty() || plan.incomplete).then(|| remaining(plan)))
+        })
+        .await?;
     }
     let plan = client.get_plan().await?.plan.unwrap_or_default();
     match global.output {
@@ -56,21 +59,18 @@ impl Change {
             }
             print(&self.plan)?;
         }
-        if !options.dry_run && !options.no_wait {
+        if options.waits() {
             if global.output == Format::Table && self.command.is_some() {
                 output::line(format!("Waiting for node {node_id} to start."))?;
             }
             wait(global, client, |plan| self.pending(plan)).await?;
         }
-        if global.output == Format::Table {
-            output::line(match self.goal {
-                _ if options.dry_run => "This was a dry run: nothing has changed.".to_owned(),
-                _ if options.no_wait => "The cluster goes on by itself: see `cirrus cluster plan`.".to_owned(),
-                Some(NodeState::Active) => format!("Node {node_id} is active, and has its share of the data."),
-                Some(_) => format!("Node {node_id} is drained. It is safe to stop it."),
-                None => format!("Node {node_id} is removed. Stop it if it still runs, and delete its data directory."),
-            })?;
-        }
+        let result = match self.goal {
+            Some(NodeState::Active) => format!("Node {node_id} is active, and has its share of the data."),
+            Some(_) => format!("Node {node_id} is drained. It is safe to stop it."),
+            None => format!("Node {node_id} is removed. Stop it if it still runs, and delete its data directory."),
+        };
+        conclude(global, options, &result)?;
         Ok(ExitCode::SUCCESS)
     }
 
@@ -99,15 +99,26 @@ impl Change {
     }
 }
 
+/// Prints the last line about a change: its `result`, if the command has waited for it.
+pub(super) fn conclude(global: &Global, options: ChangeOptions, result: &str) -> io::Result<()> {
+    match global.output {
+        Format::Json => Ok(()),
+        Format::Table if options.dry_run => output::line("This was a dry run: nothing has changed."),
+        Format::Table if options.no_wait => output::line("The cluster goes on by itself: see `cirrus cluster plan`."),
+        Format::Table => output::line(result),
+    }
+}
+
 /// Shows what `pending` returns, until that is `None`.
-async fn wait(
+pub(super) async fn wait(
     global: &Global,
     client: &Client,
     pending: impl Fn(&Plan) -> Result<Option<String>, CommandError>,
 ) -> Result<(), CommandError> {
     let spinner = ProgressBar::new_spinner();
     let mut printed = Instant::now();
-    let unwatched = |message| format!("{message}. The cluster goes on by itself: repeat the command to follow it");
+    let unwatched =
+        |message| format!("{message}. The cluster goes on by itself: `cirrus cluster plan --wait` follows it");
     loop {
         let answer = client.get_plan().await.map_err(|error| CommandError::from(error).map_message(unwatched))?;
         let plan = answer.plan.unwrap_or_default();
@@ -123,37 +134,57 @@ async fn wait(
     }
 }
 
-fn remaining(plan: &Plan) -> String {
+pub(super) fn remaining(plan: &Plan) -> String {
     let bytes = plan.moves.iter().map(|next| next.bytes).fold(0, u64::saturating_add);
     let time = humantime::format_duration(Duration::from_secs(plan.seconds_left));
-    format!("{} with {} to go, about {time}", counted(plan.moves.len(), "move"), output::size(bytes))
+    let (moves, splits) = (
+        format!("{} with {}", counted(plan.moves.len(), "move"), output::size(bytes)),
+        counted(plan.splits.len(), "split"),
+    );
+    match (plan.splits.is_empty(), plan.moves.is_empty()) {
+        (true, _) => format!("{moves} to go, about {time}"),
+        (false, true) => format!("{splits} to go, about {time}"),
+        (false, false) => format!("{splits} and {moves} to go, about {time}"),
+    }
 }
 
-fn print(plan: &Plan) -> io::Result<()> {
-    if plan.moves.is_empty() {
-        output::line("No moves are planned.")?;
-    } else {
+pub(super) fn print(plan: &Plan) -> io::Result<()> {
+    let state = |running| if running { "running" } else { "planned" }.to_owned();
+    if !plan.splits.is_empty() {
+        let row = |next: &Split| {
+            let (slots, reason) = (next.slots.unwrap_or_default().to_string(), output::on_one_line(&next.reason));
+            [next.shard_id.to_string(), next.new_shard_id.to_string(), slots, state(next.running), reason]
+        };
+        output::print_table(
+            output::table(["SHARD", "NEW SHARD", "ITS SLOTS", "STATE", "REASON"]).add_rows(plan.splits.iter().map(row)),
+        )?;
+        output::line("")?;
+    }
+    if !plan.moves.is_empty() {
         let node = |id: u64| if id == 0 { "-".to_owned() } else { id.to_string() };
         let row = |next: &Move| {
-            let state = if next.running { "running" } else { "planned" }.to_owned();
             [
                 next.shard_id.to_string(),
                 node(next.from_node_id),
                 node(next.to_node_id),
                 output::size(next.bytes),
-                state,
+                state(next.running),
                 output::on_one_line(&next.reason),
             ]
         };
         output::print_table(
             output::table(["SHARD", "FROM", "TO", "DATA", "STATE", "REASON"]).add_rows(plan.moves.iter().map(row)),
         )?;
-        output::line(format!("\n{}.", remaining(plan)))?;
+        output::line("")?;
+    }
+    match plan.moves.is_empty() && plan.splits.is_empty() {
+        true => output::line("No moves are planned.")?,
+        false => output::line(format!("{}.", remaining(plan)))?,
     }
     plan.obstacles.iter().try_for_each(|obstacle| output::line(format!("warning: {obstacle}")))
 }
 
-fn object(plan: &Plan) -> Value {
+pub(super) fn object(plan: &Plan) -> Value {
     let moves = plan.moves.iter().map(|next| {
         json!({
             "shard_id": next.shard_id,
@@ -164,5 +195,15 @@ fn object(plan: &Plan) -> Value {
             "reason": next.reason,
         })
     });
-    json!({ "moves": moves.collect::<Value>(), "seconds_left": plan.seconds_left, "obstacles": plan.obstacles })
+    let splits = plan.splits.iter().map(|next| {
+        json!({
+            "shard_id": next.shard_id,
+            "new_shard_id": next.new_shard_id,
+            "slots": next.slots.map(|slots| json!({ "first": slots.first, "last": slots.last })),
+            "running": next.running,
+            "reason": next.reason,
+        })
+    });
+    let (moves, splits) = (moves.collect::<Value>(), splits.collect::<Value>());
+    json!({ "moves": moves, "splits": splits, "seconds_left": plan.seconds_left, "obstacles": plan.obstacles })
 }

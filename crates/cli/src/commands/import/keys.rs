@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use cirrus_client::v1::{PutRequest, WriteCondition, WriteOperation, write_condition, write_operation};
 use cirrus_client::{Advice, Client, ClientError};
-use cirrus_proto::routing::shard_of_key;
+use cirrus_proto::{Reason, ShardMap};
 use futures::future::try_join_all;
 
 use super::absent_keys;
@@ -117,10 +117,10 @@ impl Keys {
 
     /// Groups the pairs by shard, and writes to all shards in parallel.
     async fn store_by_shard(&self, pairs: Vec<Numbered>) -> Result<Stored, ClientError> {
-        let shard_count = self.client.shard_count().max(1);
+        let map = self.client.shard_map().unwrap_or_else(|| ShardMap::even(1));
         let mut shards: BTreeMap<u32, Vec<Numbered>> = BTreeMap::new();
         for (number, pair) in pairs {
-            shards.entry(shard_of_key(&pair.key, shard_count)).or_default().push((number, pair));
+            shards.entry(map.shard_of(&pair.key)).or_default().push((number, pair));
         }
         let store = |pairs| async move {
             match self.if_absent {
@@ -155,7 +155,9 @@ impl Sink<Pair> for Keys {
 
 /// Returns whether the request itself is wrong. Sending it again would not help.
 pub(super) fn is_refused(error: &ClientError) -> bool {
-    !error.outcome_unknown && error.reason().is_some_and(|reason| reason.advice() == Advice::FixRequest)
+    // If a batch had been stored before a split separated its keys, it would have got its reply again.
+    let had_no_effect = !error.outcome_unknown || error.reason() == Some(Reason::CrossShard);
+    had_no_effect && error.reason().is_some_and(|reason| reason.advice() == Advice::FixRequest)
 }
 
 /// Splits pairs into batches. The last batch comes first, so that `pop` returns them in order.

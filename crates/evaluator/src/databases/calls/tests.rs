@@ -103,7 +103,7 @@ impl Shard {
                 dry_run: false,
                 patience: None,
             };
-            let scope = ShardScope::new(1, 1, &key);
+            let scope = ShardScope::new(1, cirrus_proto::v1::SlotRange::ALL, &key);
             runtime.call(invocation, transaction, &scope, Some(&mut CallDatabases::new(sql)))
         });
         match answered?.result {

@@ -118,7 +118,7 @@ async fn what_a_shard_requires_of_the_catalog_is_kept_without_other_effects() {
     let node = TestNode::lead_alone(Settings::default()).await;
     let shard = node.shard();
     for (asked, expected) in [(7, 7), (5, 7), (9, 9)] {
-        let kind = pb::command::Kind::RequireCatalog(pb::RequireCatalog { catalog_index: asked });
+        let kind = pb::command::Kind::RequireCatalog(pb::RequireCatalog { catalog_index: asked, slots: None });
         shard.execute(pb::Command { kind: Some(kind) }, soon()).await.unwrap();
         let kept = ShardHead::load(&shard.view()).unwrap();
         assert_eq!(kept.catalog_index, expected, "a later leader must know it");
@@ -231,7 +231,7 @@ async fn a_proposal_that_does_not_follow_the_last_one_in_its_own_term_is_skipped
 async fn propose(shard: &Shard, term: u64, sequence: u64) -> ApplyOutcome {
     let stored = pb::StoredValue { version: 1, value: "crafted".into(), ..Default::default() };
     let put = effect::put(pb::Table::Data, "key".into(), stored.encode_to_vec().into());
-    let proposal = pb::Proposal { term, sequence, effects: vec![put], provenance: Vec::new() };
+    let proposal = pb::Proposal { term, sequence, effects: vec![put], ..Default::default() };
     let (sender, receiver) = oneshot::channel();
     let completion = Completion::new(move |result| drop(sender.send(result)));
     let write = shard.group().write(ProposalBytes(proposal.encode_to_vec().into())).responder(completion);

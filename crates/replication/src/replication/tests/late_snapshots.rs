@@ -36,7 +36,8 @@ async fn a_follower_applies_the_entries_after_a_snapshot_that_arrives_late() {
     let last = entries.last().map(|entry| entry.log_id);
     let target = Target { shard_id: replica.id(), replica_id: replica.replica_id() };
     let send_snapshot = async || {
-        snapshot_transfer::send(source.links(), &follower.member(), target, vote, meta.clone(), files.clone()).await
+        snapshot_transfer::send(source.links(), &follower.member(), target, vote, meta.clone(), None, files.clone())
+            .await
     };
 
     let append = AppendRequest { vote, prev_log_id: None, entries, leader_commit: None };

@@ -15,6 +15,7 @@ mod removed_replicas;
 mod replaced_replicas;
 mod service;
 mod slow_followers;
+mod splits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -14,7 +14,14 @@ fn header(shard_id: u32) -> Part {
     let last_log_id = Some(pb::LogId { term: 900, index: 900 });
     let meta = Some(pb::SnapshotMeta { last_log_id, membership: None, snapshot_id: String::new() });
     let vote = Some(pb::Vote { term: 900, replica_id: 9, committed: true });
-    Part::Header(pb::SnapshotHeader { shard_id, replica_id: 1, vote, meta, total_bytes: DATA.len() as u64 })
+    Part::Header(pb::SnapshotHeader {
+        last_split: None,
+        shard_id,
+        replica_id: 1,
+        vote,
+        meta,
+        total_bytes: DATA.len() as u64,
+    })
 }
 
 fn start(name: &str, bytes: usize) -> Part {

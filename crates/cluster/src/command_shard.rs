@@ -2,17 +2,13 @@
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::Command;
-use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::key_of_user;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, ShardMap};
 
-/// Returns the shard of a command's keys and databases. `shard_of` returns the shard of one key.
+/// Returns the shard of a command's keys and databases.
 ///
 /// Fails with CROSS_SHARD if two keys or databases are in different shards, and with INVALID_FIELD if the command has neither.
-pub(crate) fn shard_of_command(
-    command: &Command,
-    shard_of: impl Fn(&[u8]) -> Result<u32, Failure>,
-) -> Result<u32, Failure> {
+pub(crate) fn shard_of_command(command: &Command, map: &ShardMap) -> Result<u32, Failure> {
     let mut keys = cirrus_engine::keys(command);
     let mut databases = cirrus_engine::databases(command);
     // Most commands have a key. If there is none, a key is built from the user of the first database.
@@ -23,27 +19,16 @@ pub(crate) fn shard_of_command(
             None => return Err(Failure::invalid_field("operations", "must name a key")),
         },
     };
-    let shard_of_user = |user: &Bytes| shard_of(&key_of_user(user));
-    let shard_id = if is_user { shard_of_user(first)? } else { shard_of(first)? };
+    let shard_of_user = |user: &Bytes| map.shard_of(&key_of_user(user));
+    let shard_id = if is_user { shard_of_user(first) } else { map.shard_of(first) };
     let other_keys = keys.map(|key| (key, false)).chain(databases.map(|database| (&database.user, true)));
     for (other, other_is_user) in other_keys {
-        let other_id = if other_is_user { shard_of_user(other)? } else { shard_of(other)? };
+        let other_id = if other_is_user { shard_of_user(other) } else { map.shard_of(other) };
         if other_id != shard_id {
             return Err(cross_shard((named(first, is_user), shard_id), (named(other, other_is_user), other_id)));
         }
     }
     Ok(shard_id)
-}
-
-/// Checks the key of a read, as [`cirrus_engine::validate`] does for a command.
-pub(crate) fn check_key(key: &Bytes, limits: &Limits) -> Result<(), Failure> {
-    if key.is_empty() {
-        return Err(Failure::new(Reason::KeyEmpty, "key is empty").with("field", "key"));
-    }
-    if key.len() > limits.key_bytes {
-        return Err(Failure::too_large(Reason::KeyTooLarge, "key", key.len(), limits.key_bytes));
-    }
-    Ok(())
 }
 
 /// Returns the text that names a key or a user in an error: the key itself, or the user's hash tag.
@@ -82,7 +67,7 @@ mod tests {
     use super::*;
 
     fn shard(kind: Kind) -> Result<u32, Failure> {
-        shard_of_command(&Command { kind: Some(kind) }, |key| Ok(shard_of_key(key, 8)))
+        shard_of_command(&Command { kind: Some(kind) }, &ShardMap::even(8))
     }
 
     fn batch(keys: &[&'static str]) -> Kind {
@@ -159,14 +144,5 @@ mod tests {
         for empty in [batch(&[]), Kind::Transact(TransactRequest::default())] {
             assert_eq!(shard(empty).unwrap_err().reason, Reason::InvalidField);
         }
-    }
-
-    #[test]
-    fn a_read_needs_a_key_within_the_limit() {
-        let limits = Limits::DEFAULT;
-        assert_eq!(check_key(&Bytes::new(), &limits).unwrap_err().reason, Reason::KeyEmpty);
-        let long = Bytes::from(vec![b'k'; limits.key_bytes + 1]);
-        assert_eq!(check_key(&long, &limits).unwrap_err().reason, Reason::KeyTooLarge);
-        assert!(check_key(&long.slice(1..), &limits).is_ok());
     }
 }

@@ -1,0 +1,139 @@
+//! Plans splits, begins them one at a time, and records their completion.
+
+use std::cmp::Reverse;
+
+use cirrus_proto::v1::{Split, SplitShardsRequest};
+use cirrus_proto::{Failure, Reason, SHARDS_MAX, counted};
+
+use super::Draft;
+
+/// Maximum number of entries that a voter may lack when a split begins. One that is further behind might need copies of both shards.
+const LAG_MAX: u64 = 1000;
+const REASON_CHARACTERS_MAX: usize = 100;
+
+impl Draft {
+    /// Adds the splits that an operator asks for, unless they are planned or complete.
+    pub(crate) fn plan_splits(&mut self, request: SplitShardsRequest) -> Result<(), Failure> {
+        let SplitShardsRequest { shard_id, shard_count, .. } = request;
+        let mut map = self.layout.shard_map(self.observed.first_shard_count, usize::MAX)?;
+        let before = map.shard_count();
+        let wanted = if shard_id != 0 && shard_count == 0 && request.dry_run { before + 1 } else { shard_count };
+        let refused = |text: String| Err(Failure::new(Reason::ChangeRefused, text));
+        if shard_id == 0 && wanted > SHARDS_MAX || wanted == 0 {
+            return Err(Failure::invalid_field(
+                "shard_count",
+                format!("must be {before} to {SHARDS_MAX}, not {wanted}"),
+            ));
+        }
+        if self.knows_split(shard_id, wanted) || shard_id == 0 && wanted == before {
+            return Ok(());
+        }
+        if shard_id != 0 && wanted != before + 1 {
+            return refused(format!(
+                "another split came first, so this one would make {} shards, not {wanted}",
+                before + 1
+            ));
+        }
+        if wanted < before {
+            return refused(match self.layout.planned_splits.is_empty() {
+                true => format!("the cluster has {before} shards already, and shards cannot be merged"),
+                false => format!(
+                    "{before} shards are planned already: `cirrus cluster split --cancel` drops the waiting splits"
+                ),
+            });
+        }
+        if before == 1 && !request.accept_cross_shard {
+            return refused(
+                "the cluster has one shard, so batches and procedures may use any keys together. After a split, they would fail \
+                 with CROSS_SHARD unless their keys have a common hash tag. If they have, use --accept-cross-shard"
+                    .to_owned(),
+            );
+        }
+        while map.shard_count() < wanted {
+            let bytes = |id| self.facts(id).map_or(0, |facts| facts.bytes >> 20);
+            // Slots that do not divide evenly make no shard wider than another.
+            let widest = map
+                .shards()
+                .max_by_key(|(id, slots)| ((slots.last - slots.first).checked_ilog2(), bytes(*id), Reverse(*id)));
+            let split = map.split(widest.filter(|_| shard_id == 0).map_or(shard_id, |(id, _)| id))?;
+            self.layout.planned_splits.push(Split { reason: "an operator asked for it".to_owned(), ..split });
+        }
+        self.events.push(format!("an operator asked for {}", counted((wanted - before) as usize, "split")));
+        Ok(())
+    }
+
+    /// Whether a split of the shard is planned, or has created `new_shard_id`.
+    fn knows_split(&self, shard_id: u32, new_shard_id: u32) -> bool {
+        let mut complete = (self.observed.first_shard_count + 1..).zip(&self.layout.splits);
+        complete.any(|split| split == (new_shard_id, &shard_id))
+            || self.layout.planned_splits.iter().any(|split| split.shard_id == shard_id)
+    }
+
+    pub(crate) fn cancel_splits(&mut self) {
+        let running = usize::from(self.layout.running_split().is_some());
+        let waiting = self.layout.planned_splits.split_off(running).len();
+        self.events.extend((waiting > 0).then(|| format!("an operator cancelled {}", counted(waiting, "split"))));
+    }
+
+    /// Completes the running split, and begins the next one.
+    pub(super) fn advance_splits(&mut self) {
+        if let Some(running) = self.layout.running_split() {
+            // A shard enters the layout when it has a leader. By then, a majority has its data.
+            if !self.layout.shards.contains_key(&running.new_shard_id) {
+                return;
+            }
+            let Split { shard_id, new_shard_id, .. } = self.layout.planned_splits.remove(0);
+            self.layout.splits.push(shard_id);
+            self.events.push(format!("shard {shard_id}: the split into shard {new_shard_id} is complete"));
+        }
+        if self.layout.paused {
+            return;
+        }
+        if self.layout.planned_splits.is_empty() {
+            self.layout.planned_splits.extend(self.due_split());
+        }
+        if self.layout.planned_splits.first().is_some_and(|next| self.split_obstacle(next.shard_id).is_none()) {
+            let Split { shard_id, new_shard_id, reason, running, .. } = &mut self.layout.planned_splits[0];
+            *running = true;
+            self.events.push(format!("shard {shard_id}: the split into shard {new_shard_id} has begun: {reason}"));
+        }
+    }
+
+    /// Returns a split that a shard's leader asks for, and that can begin now.
+    fn due_split(&self) -> Option<Split> {
+        let reported = self.observed.shards.iter().filter_map(|(id, facts)| Some((*id, facts.as_ref()?)));
+        let mut due =
+            reported.filter(|(id, facts)| !facts.split_reason.is_empty() && self.split_obstacle(*id).is_none());
+        due.find_map(|(shard_id, facts)| {
+            let mut map = self.layout.shard_map(self.observed.first_shard_count, 0).ok()?;
+            // The report may be older than the shard's last split. And at the limit, shards just keep growing.
+            let split = (map.slots_of(shard_id) == facts.slots).then(|| map.split(shard_id))?.ok()?;
+            Some(Split { reason: facts.split_reason.chars().take(REASON_CHARACTERS_MAX).collect(), ..split })
+        })
+    }
+
+    /// Returns why a shard should not be split now.
+    pub(super) fn split_obstacle(&self, shard_id: u32) -> Option<String> {
+        let (Some(wanted), Some(facts)) = (self.layout.shards.get(&shard_id), self.facts(shard_id)) else {
+            return Some("it has no leader".to_owned());
+        };
+        let of_node = |id: &u64| match self.observed.nodes.get(id).filter(|node| node.has_answered()) {
+            _ if !self.is_active(*id) => Some(format!("node {id} is {}", self.state(*id).name())),
+            // Both shards rewrite the files that they share at first.
+            Some(node) if node.free_bytes <= facts.bytes => {
+                Some(format!("node {id} has less free space than the shard's size"))
+            }
+            Some(_) if self.works(*id) && !facts.unreached.contains(id) => None,
+            _ => Some(format!("node {id} is down")),
+        };
+        let is_settled = wanted.moving.is_none()
+            && wanted.voters.iter().eq(&facts.voters)
+            && !facts.is_changing
+            && facts.learners.is_empty()
+            && facts.lost_voters.is_empty();
+        wanted.voters.iter().find_map(of_node).or_else(|| match is_settled {
+            true => (facts.lag_entries > LAG_MAX).then(|| "a replica is catching up".to_owned()),
+            false => Some("a replica is being moved or filled".to_owned()),
+        })
+    }
+}

@@ -1,0 +1,133 @@
+//! Splits a shard's slots, and deletes the leftovers.
+//!
+//! Both shards begin with all the data, and differ only in their heads. The data of the other shard's slots are the *leftovers*. They are
+//! hidden at once, and sweeps delete them through the log, so that the replicas stay equal. Both shards keep the sessions, the revision and
+//! the clock, so request ids, versions and expiry go on as before.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::{Command, Done, OwnSlots, SplitShard, StatePosition, SweepOutcome, Table};
+use cirrus_proto::routing::key_of_user;
+use cirrus_proto::v1::SlotRange;
+use cirrus_proto::{Failure, Reason};
+use prost::Message as _;
+
+use crate::sessions::{self, Admission};
+use crate::{ShardHead, Transaction, databases, keys, slots_of_command};
+
+/// The key in `TABLE_META` of the position at which the next sweep begins.
+const SWEPT_KEY: Bytes = Bytes::from_static(b"leftovers");
+/// One step of a walk ends after this many entries or bytes, so that it never blocks a shard for long.
+const STEP_ENTRIES: usize = 1000;
+const STEP_BYTES: usize = 1 << 20;
+
+/// Returns the slot of a key in `TABLE_SQL`, whose format the engine does not know; `None` if the key is malformed.
+pub type SlotOfSqlKey = fn(&[u8]) -> Option<SlotRange>;
+
+/// A stored value, or an entry or page of a database.
+pub struct Item {
+    table: Table,
+    key: Bytes,
+    /// The one slot to which it belongs.
+    pub slot: SlotRange,
+    /// Its size, with its key.
+    pub bytes: usize,
+}
+
+/// Returns the slots of the old and of the new shard.
+fn halves(request: &SplitShard) -> Result<[OwnSlots; 2], Failure> {
+    let halves = request.slots.and_then(SlotRange::halves);
+    let own =
+        |SlotRange { first, last }| OwnSlots { first, last, shard_count: request.new_shard_id, has_leftovers: true };
+    Ok(halves.ok_or_else(|| Failure::invalid_field("slots", "must be two or more"))?.map(own))
+}
+
+/// Gives up the upper half of the slots. If this changes the head, the proposer must create the new shard in the same log entry.
+pub(crate) fn split(request: &SplitShard, tx: &mut Transaction<'_>) -> Result<Done, Failure> {
+    match tx.head().own_slots {
+        Some(own) if own.shard_count >= request.new_shard_id => {}
+        Some(own) if Some(own.range()) != request.slots => {
+            return Err(Failure::invalid_field("slots", format!("must be the shard's own, {}", own.range())));
+        }
+        _ => {
+            tx.set_own_slots(halves(request)?[0]);
+            tx.write_unlimited(Table::Meta, SWEPT_KEY, None);
+        }
+    }
+    Ok(Done {})
+}
+
+/// Returns the head with which the new shard begins, given that of the shard which is split.
+pub fn new_head(request: &SplitShard, head: ShardHead) -> Result<ShardHead, Failure> {
+    Ok(ShardHead { own_slots: Some(halves(request)?[1]), ..head })
+}
+
+/// Checks that the shard still has the command's slots. Fails with `NO_LEADER` if the command belongs to another shard now, and with
+/// `CROSS_SHARD` if a split has separated its keys. But if the command ran before that, it may pass, and only gets its stored reply.
+pub fn check_slots(command: &Command, tx: &mut Transaction<'_>) -> Result<(), Failure> {
+    let Some(own) = tx.head().own_slots else { return Ok(()) };
+    let mut slots = slots_of_command(command);
+    own.check(slots.next())?;
+    let Some(position) = slots.position(|slot| !own.range().covers(slot)) else { return Ok(()) };
+    if let Admission::Repeat(_) = sessions::admit(tx, command)? {
+        return Ok(());
+    }
+    let name = |nth| {
+        let mut all =
+            keys(command).cloned().chain(databases(command).map(|database| key_of_user(&database.user).into()));
+        all.nth(nth).unwrap_or_default().escape_ascii().to_string()
+    };
+    let (key, other) = (name(0), name(position + 1));
+    let text = format!(
+        "keys \"{key}\" and \"{other}\" are in different shards since a split; keys of one atomic request need a common hash tag, as \
+         in \"{{user1}}.name\" and \"{{user1}}.mail\""
+    );
+    Err(Failure::new(Reason::CrossShard, text).with("key", key).with("other_key", other))
+}
+
+/// Takes one step of a walk through all keys and databases. Returns the items, and the next position unless the walk has ended.
+pub fn walk(
+    tx: &Transaction<'_>,
+    from: &StatePosition,
+    slot_of_sql_key: SlotOfSqlKey,
+) -> Result<(Vec<Item>, Option<StatePosition>), Failure> {
+    let table = if from.in_databases { Table::Sql } else { Table::Data };
+    let mut next = (!from.in_databases).then(|| StatePosition { in_databases: true, next_key: Bytes::new() });
+    let (mut found, mut total) = (Vec::new(), 0);
+    tx.scan_table(table, &from.next_key, None, &mut |key, value| {
+        let (key, bytes) = (Bytes::copy_from_slice(key), key.len() + value.len());
+        if found.len() == STEP_ENTRIES || total >= STEP_BYTES {
+            next = Some(StatePosition { in_databases: from.in_databases, next_key: key });
+            return ControlFlow::Break(());
+        }
+        total += bytes;
+        found.push((key, bytes));
+        ControlFlow::Continue(())
+    })?;
+    let item = |(key, bytes): (Bytes, usize)| {
+        let slot = if from.in_databases { slot_of_sql_key(&key) } else { Some(SlotRange::of_key(&key)) };
+        Ok(Item { table, key, bytes, slot: slot.ok_or_else(|| Failure::internal("a stored key names no database"))? })
+    };
+    Ok((found.into_iter().map(item).collect::<Result<_, Failure>>()?, next))
+}
+
+/// Deletes the next leftovers. The position is part of the state, so any leader can go on.
+pub fn sweep_leftovers(tx: &mut Transaction<'_>, slot_of_sql_key: SlotOfSqlKey) -> Result<SweepOutcome, Failure> {
+    let Some(own) = tx.head().own_slots.filter(|own| own.has_leftovers) else { return Ok(SweepOutcome::default()) };
+    let from = StatePosition::decode(tx.read(Table::Meta, &SWEPT_KEY)?.unwrap_or_default())
+        .map_err(|error| Failure::internal(format!("the position of the last sweep: {error}")))?;
+    let (mut items, next) = walk(tx, &from, slot_of_sql_key)?;
+    items.retain(|item| !own.range().covers(item.slot));
+    let outcome = SweepOutcome { removed: items.len() as u32, more: next.is_some() };
+    for Item { table, key, .. } in items {
+        let may_expire = table == Table::Data && tx.head().expiring_values > 0;
+        match if may_expire { tx.stored(&key)? } else { None } {
+            Some(value) => tx.sweep_value(key, &value),
+            None => tx.write_unlimited(table, key, None),
+        }
+    }
+    tx.write_unlimited(Table::Meta, SWEPT_KEY, next.map(|next| next.encode_to_vec().into()));
+    tx.set_own_slots(OwnSlots { has_leftovers: outcome.more, ..own });
+    Ok(outcome)
+}

@@ -1,0 +1,143 @@
+//! The shard map, which says which shard has which slots.
+//!
+//! A cluster begins with evenly spread slots. Each split halves one shard, and the new shard gets the next id. Splits run one at a time, so
+//! of two maps of a cluster, the one with more shards is the newer one.
+
+use crate::Failure;
+use crate::internal::v1::StoredLayout;
+use crate::routing::slot;
+use crate::v1::{SlotRange, Split};
+
+/// Maximum number of data shards. More shards would need too many threads and files on a node.
+pub const SHARDS_MAX: u32 = 1024;
+
+/// The slots of all data shards. Every slot belongs to exactly one of them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShardMap {
+    /// The slots of shard 1, 2, and so on.
+    ranges: Vec<SlotRange>,
+    /// The last slot and the id of each shard, sorted.
+    ends: Vec<(u32, u32)>,
+}
+
+impl ShardMap {
+    /// Returns the map of a new cluster.
+    pub fn even(shard_count: u32) -> ShardMap {
+        let shard_count = shard_count.clamp(1, SHARDS_MAX);
+        ShardMap::indexed((1..=shard_count).map(|shard_id| SlotRange::at_founding(shard_id, shard_count)).collect())
+    }
+
+    /// Returns the map in which shard 1, 2, and so on have these slots; `None` unless each slot occurs once.
+    pub fn of_ranges(ranges: Vec<SlotRange>) -> Option<ShardMap> {
+        let map = ShardMap::indexed(ranges);
+        let follows = |next, (_, shard_id): &(u32, u32)| {
+            let range = map.slots_of(*shard_id).filter(|range| range.first == next && SlotRange::ALL.covers(*range))?;
+            Some(range.last + 1)
+        };
+        (map.ends.iter().try_fold(0, follows)? > SlotRange::ALL.last).then_some(map)
+    }
+
+    fn indexed(ranges: Vec<SlotRange>) -> ShardMap {
+        let mut ends: Vec<(u32, u32)> = ranges.iter().map(|range| range.last).zip(1..).collect();
+        ends.sort_unstable();
+        ShardMap { ranges, ends }
+    }
+
+    /// Returns the number of data shards, which is also the highest id.
+    pub fn shard_count(&self) -> u32 {
+        self.ranges.len() as u32
+    }
+
+    /// Returns each shard's id and slots, by id.
+    pub fn shards(&self) -> impl Iterator<Item = (u32, SlotRange)> {
+        (1..).zip(self.ranges.iter().copied())
+    }
+
+    /// Returns a shard's slots; `None` if the map has no such data shard.
+    pub fn slots_of(&self, shard_id: u32) -> Option<SlotRange> {
+        self.ranges.get(shard_id.checked_sub(1)? as usize).copied()
+    }
+
+    /// Returns the shard that has a slot, and all its slots. Numbers beyond the last slot count as that one.
+    pub fn find(&self, slot: u32) -> (u32, SlotRange) {
+        let (_, shard_id) = self.ends[self.ends.partition_point(|(last, _)| *last < slot.min(SlotRange::ALL.last))];
+        (shard_id, self.ranges[shard_id as usize - 1])
+    }
+
+    /// Returns the shard that holds a key.
+    pub fn shard_of(&self, key: &[u8]) -> u32 {
+        self.find(slot(key).into()).0
+    }
+
+    /// Gives the upper half of a shard's slots to a new shard, and describes that.
+    ///
+    /// # Errors
+    /// INVALID_FIELD if the shard does not exist or has only one slot, or if the map is full.
+    pub fn split(&mut self, shard_id: u32) -> Result<Split, Failure> {
+        let (count, invalid) = (self.shard_count(), |problem| Failure::invalid_field("shard_id", problem));
+        let slots = self.slots_of(shard_id).ok_or_else(|| invalid(format!("must be 1 to {count}, not {shard_id}")))?;
+        let [lower, upper] = slots.halves().ok_or_else(|| invalid(format!("shard {shard_id} has only one slot")))?;
+        if count >= SHARDS_MAX {
+            return Err(invalid(format!("the cluster has {count} shards, which is the limit")));
+        }
+        self.ranges[shard_id as usize - 1] = lower;
+        self.ranges.push(upper);
+        let at = self.ends.partition_point(|(last, _)| *last < upper.last);
+        self.ends.splice(at..=at, [(lower.last, shard_id), (upper.last, count + 1)]);
+        Ok(Split { shard_id, new_shard_id: count + 1, slots: Some(upper), ..Split::default() })
+    }
+}
+
+impl StoredLayout {
+    /// Returns the map of a cluster that began with `first_shard_count` shards, after the complete splits and up to `planned` further ones.
+    ///
+    /// # Errors
+    /// INVALID_FIELD if a split is impossible. The catalog stores no such layout.
+    pub fn shard_map(&self, first_shard_count: u32, planned: usize) -> Result<ShardMap, Failure> {
+        let mut map = ShardMap::even(first_shard_count);
+        for shard_id in &self.splits {
+            map.split(*shard_id)?;
+        }
+        for split in self.planned_splits.iter().take(planned) {
+            let next = map.split(split.shard_id)?;
+            if (next.new_shard_id, next.slots) != (split.new_shard_id, split.slots) {
+                return Err(Failure::invalid_field("layout", "a planned split does not follow from the earlier ones"));
+            }
+        }
+        Ok(map)
+    }
+
+    /// Returns the split that has begun, and is not known to be complete.
+    pub fn running_split(&self) -> Option<&Split> {
+        self.planned_splits.first().filter(|split| split.running)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn every_slot_has_one_shard_until_the_map_is_full() {
+        let mut map = ShardMap::even(3);
+        while map.split(2).is_ok() {}
+        assert!(map.split(2).unwrap_err().message.contains("only one slot"));
+        assert!(map.split(0).is_err() && map.split(u32::MAX).is_err());
+        let made = (0..5000).filter(|number| map.split(number * 7919 % map.shard_count() + 1).is_ok()).count();
+        assert_eq!(map.shard_count(), SHARDS_MAX, "after {made} splits");
+        assert_eq!(ShardMap::of_ranges(map.ranges.clone()).as_ref(), Some(&map));
+        for slot in 0..=SlotRange::ALL.last {
+            assert!(map.find(slot).1.covers(SlotRange { first: slot, last: slot }));
+        }
+    }
+
+    #[test]
+    fn ranges_with_gaps_or_overlaps_are_no_map() {
+        for ranges in [&[][..], &[(0, 9)], &[(0, 9), (11, 16383)], &[(0, 9), (9, 16383)], &[(0, u32::MAX)]] {
+            let ranges = ranges.iter().map(|&(first, last)| SlotRange { first, last }).collect();
+            assert_eq!(ShardMap::of_ranges(ranges), None);
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! What a shard's leader does before it answers a read.
+
+use std::time::Duration;
+
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, SweepExpired};
+use cirrus_proto::{Failure, Reason};
+use tokio::time::Instant;
+
+use super::Shard;
+use crate::read_index::no_quorum;
+
+const SPLIT_POLL: Duration = Duration::from_millis(2);
+
+impl Shard {
+    /// Returns once reads of [`Shard::view`] are linearizable.
+    ///
+    /// # Errors
+    /// NOT_LEADER, NO_LEADER (no quorum), MAILBOX_FULL, DEADLINE_EXCEEDED.
+    pub async fn read_barrier(&self, deadline: Instant) -> Result<(), Failure> {
+        self.bounded_read(deadline, self.reads.barrier(self.id)).await
+    }
+
+    /// Returns once the leader's lease covers reads. This is cheaper than [`Shard::read_barrier`], but relies on clocks that run at the
+    /// same rate.
+    ///
+    /// # Errors
+    /// Like [`Shard::read_barrier`].
+    pub async fn lease_barrier(&self, deadline: Instant) -> Result<(), Failure> {
+        // Only the group's own heartbeats renew the lease.
+        self.sleep.stay_awake();
+        let confirmed = self.lease.confirm(self.id, &self.group, &self.applied);
+        self.bounded_read(deadline, confirmed).await
+    }
+
+    /// Stores the shard's clock, so that later leaders agree about which values have expired. This replica must lead.
+    ///
+    /// # Errors
+    /// Like [`Shard::execute`], but never OUTCOME_UNKNOWN, since the caller only reads.
+    pub async fn store_clock(&self, deadline: Instant) -> Result<(), Failure> {
+        // A sweep removes expired values, and every change to the state also stores the clock. If many reads wait at the same time, their
+        // commands share one log entry.
+        let sweep = Command { kind: Some(Kind::SweepExpired(SweepExpired { limit: 1 })) };
+        match self.execute(sweep, deadline).await {
+            Ok(_) => Ok(()),
+            Err(failure) if failure.reason == Reason::OutcomeUnknown => Err(no_quorum(self.id)),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    async fn bounded_read(
+        &self,
+        deadline: Instant,
+        barrier: impl Future<Output = Result<(), Failure>>,
+    ) -> Result<(), Failure> {
+        // A read that arrives before a split is proposed needs no wait, since it can be ordered before the split.
+        while self.is_splitting() && self.leads() {
+            if Instant::now() >= deadline {
+                let text = format!("the deadline passed while shard {} was being split", self.id);
+                return Err(Failure::new(Reason::DeadlineExceeded, text));
+            }
+            Box::pin(tokio::time::sleep(SPLIT_POLL)).await;
+        }
+        if !self.leads() {
+            return Err(self.elsewhere());
+        }
+        match tokio::time::timeout_at(deadline, barrier).await {
+            Ok(Err(failure)) if failure.reason == Reason::NotLeader => Err(self.elsewhere()),
+            Ok(result) => result,
+            Err(_) => Err(Failure::new(
+                Reason::DeadlineExceeded,
+                format!("the leader of shard {} did not reach a quorum before the deadline", self.id),
+            )),
+        }
+    }
+
+    /// Whether this leader has proposed a split, and has not applied it. The followers may be faster, and the new shard may already accept
+    /// writes on their nodes. A read here would miss these writes.
+    fn is_splitting(&self) -> bool {
+        self.splits.proposed_in().is_some_and(|term| term == self.leader.borrow().term)
+    }
+}

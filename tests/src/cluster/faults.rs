@@ -1,0 +1,68 @@
+//! Faults of a node's machine. The nodes run the ordinary binary, with a preloaded library (`faults.c`) that changes some system calls.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Result, bail, ensure};
+
+use super::TestCluster;
+use crate::wait::eventually;
+
+const LIBRARY: &str = "faults.so";
+const KILL_AT: &str = "kill-at";
+
+/// A fault. The library knows these names.
+#[derive(Clone, Copy, Debug)]
+pub enum Fault {
+    /// The log's fsyncs do not return.
+    DiskHangs,
+    /// The log's fsyncs fail.
+    DiskFails,
+    /// The disk reports less free space than the default reserve.
+    DiskIsNearlyFull,
+    /// The system's clock is wrong.
+    ClockIsADayAhead,
+}
+
+/// Returns the variables for the node with this data directory. Compiles the library if necessary.
+pub(super) fn environment(data_dir: &Path) -> Result<[(&'static str, PathBuf); 3]> {
+    let library = data_dir.with_file_name(LIBRARY);
+    if !library.exists() {
+        let source = library.with_extension("c");
+        std::fs::write(&source, include_str!("faults.c"))?;
+        let compiled =
+            Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl").output()?;
+        ensure!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
+    }
+    Ok([
+        ("LD_PRELOAD", library),
+        ("FAULTS_OF_NODE", data_dir.to_owned()),
+        ("FAULTS_KILL_AT", data_dir.with_file_name(KILL_AT)),
+    ])
+}
+
+impl TestCluster {
+    /// Begins or ends a fault.
+    pub fn set_fault(&self, node_id: u64, fault: Fault, lasts: bool) -> Result<()> {
+        let path = self.data_directory(node_id)?.with_extension(format!("{fault:?}"));
+        Ok(if lasts { std::fs::write(path, "") } else { std::fs::remove_file(path) }?)
+    }
+
+    /// Kills the first node that is about to log this text, or to rename a file to a path with it.
+    pub fn kill_at(&self, text: &str) -> Result<()> {
+        Ok(std::fs::write(self.directory()?.join(KILL_AT), text)?)
+    }
+
+    /// Waits for the kill that [`TestCluster::kill_at`] has prepared, and returns the node.
+    pub async fn killed(&mut self) -> Result<u64> {
+        eventually("a node is killed", async || {
+            for (node_id, node) in &mut self.nodes {
+                if node.process.take_if(|process| matches!(process.try_wait(), Ok(Some(_)))).is_some() {
+                    return Ok(*node_id);
+                }
+            }
+            bail!("all nodes run")
+        })
+        .await
+    }
+}

@@ -1,0 +1,261 @@
+//! Shards split, on command and by themselves. No request fails, and nothing is lost or seen twice.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use cirrus_client::Client;
+use cirrus_proto::Reason;
+use cirrus_proto::v1::pipeline_request::Request;
+use cirrus_proto::v1::pipeline_response::Response;
+use cirrus_proto::v1::{
+    BatchRequest, IncrementRequest, PipelineRequest, PutRequest, RequestId, ScanRequest, SlotRange, SplitShardsRequest,
+    SqlListRequest, WriteOperation, write_operation,
+};
+use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::node_client::reason;
+use cirrus_tests::outcome::TestResult;
+use cirrus_tests::placement::{check_even, check_split, scanned_keys, set};
+use cirrus_tests::sql::{database, single_integer, statement};
+use cirrus_tests::steady_load::SteadyLoad;
+use cirrus_tests::wait::eventually;
+use futures::future::try_join_all;
+
+/// The steps of a split, by a text that is logged or a file that is renamed.
+const STEPS: [&str; 10] = [
+    "has begun: an operator",
+    "step=Split",
+    "split: forks the state",
+    "/LIVE",
+    "/state-000001",
+    "/REPLICA",
+    "split: records the replica",
+    "split: starts the group",
+    "is complete",
+    "split: deletes the leftovers",
+];
+
+async fn ask_for(client: &Client, shard_count: u32) -> Result<()> {
+    client.split_shards(SplitShardsRequest { shard_count, accept_cross_shard: true, ..Default::default() }).await?;
+    Ok(())
+}
+
+async fn wait_for(client: &Client, shard_count: u32) -> Result<()> {
+    eventually("the splits are complete", async || check_split(client, shard_count).await).await
+}
+
+async fn split_to(client: &Client, shard_count: u32) -> Result<()> {
+    ask_for(client, shard_count).await?;
+    wait_for(client, shard_count).await
+}
+
+async fn start(nodes: u64, shards: u32, config: &str) -> Result<(TestCluster, Client)> {
+    let cluster =
+        TestCluster::start(ClusterOptions { nodes, shards, config: config.to_owned(), ..Default::default() }).await?;
+    let client = cluster.client(true).await?;
+    Ok((cluster, client))
+}
+
+/// Writes keys with the prefix `kept-`, and returns them in order.
+async fn fill(client: &Client, count: usize, value_bytes: usize) -> Result<Vec<String>> {
+    let keys: Vec<String> = (0..count).map(|nth| format!("kept-{nth:05}")).collect();
+    for chunk in keys.chunks(20) {
+        let value = || {
+            std::iter::repeat_with(rand::random::<u128>).take(value_bytes / 16).flat_map(u128::to_le_bytes).collect()
+        };
+        let put = |key: &String| {
+            client.put_with(PutRequest {
+                key: key.clone().into(),
+                value: value(),
+                ttl_ms: 3_600_000,
+                ..Default::default()
+            })
+        };
+        try_join_all(chunk.iter().map(put)).await?;
+    }
+    Ok(keys)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn from_8_shards_to_64_with_a_kill_at_each_step() -> TestResult {
+    let mut cluster = TestCluster::start(ClusterOptions { shards: 8, faults: true, ..Default::default() }).await?;
+    let client = cluster.client(true).await?;
+    let (keys, load) = (fill(&client, 500, 16).await?, SteadyLoad::start(&cluster).await?);
+    for (step, shard_count) in STEPS.into_iter().zip(9..) {
+        cluster.kill_at(step)?;
+        ask_for(&client, shard_count).await?;
+        let node_id = cluster.killed().await.context(step)?;
+        cluster.restart(node_id).await.context(step)?;
+        wait_for(&client, shard_count).await.context(step)?;
+    }
+    for shard_count in [32, 48, 64] {
+        split_to(&client, shard_count).await?;
+    }
+    load.check(&cluster).await?;
+    assert_eq!(scanned_keys(&client, "kept-").await?, keys);
+    let status = eventually("the leaders are even", async || check_even(&client, &[1, 2, 3]).await).await?;
+    assert!(status.shards.iter().flat_map(|shard| &shard.slots).all(|slots| slots.last - slots.first == 255));
+    cluster.identical_replicas(vec![]).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scans_lists_databases_and_request_ids_go_on_across_splits() -> TestResult {
+    let (mut cluster, client) = start(1, 1, "[limits]\nscan_page_pairs = 8").await?;
+    let (keys, node) = (fill(&client, 200, 64 << 10).await?, cluster.node(1)?);
+    let users: BTreeSet<String> = (0..40).map(|nth| format!("user{nth}")).collect();
+    let request_id =
+        |user: &String| Some(RequestId { client_id: user.clone().into(), sequence: 1, ..Default::default() });
+    for user in &users {
+        client.execute_sql(database(user, "notes"), vec![statement("CREATE TABLE t AS SELECT 7 AS n", [])]).await?;
+        node.increment(user, 1, request_id(user)).await?;
+    }
+    // The scan stands still after some megabytes, until its pages are read.
+    let mut scan =
+        node.key_value.clone().scan(ScanRequest { prefix: "kept-".into(), ..Default::default() }).await?.into_inner();
+    let (mut list, mut listed, mut scanned) =
+        (SqlListRequest { page_size: 7, ..Default::default() }, Vec::new(), Vec::new());
+    let mut shard_counts = [3, 6].into_iter();
+    while listed.is_empty() || !list.page_token.is_empty() {
+        let page = client.list_databases(list.clone()).await?;
+        listed.extend(page.databases.into_iter().filter_map(|info| info.database).map(|database| database.user));
+        list.page_token = page.next_page_token;
+        if let Some(shard_count) = shard_counts.next() {
+            split_to(&client, shard_count).await?;
+        }
+    }
+    while let Some(page) = scan.message().await? {
+        scanned.extend(page.pairs.into_iter().map(|pair| pair.key));
+    }
+    assert!(cluster.metric(1, "cirrus_requests_rerouted_total").await? > 0.0, "the scan ended before the first split");
+    listed.sort();
+    assert_eq!(listed, Vec::from_iter(users.clone()));
+    assert_eq!(scanned, keys);
+    eventually("the leftovers have freed their space", async || {
+        let bytes: u64 = cluster.status().await?.shards.iter().map(|shard| shard.state_disk_bytes).sum();
+        ensure!(bytes < 16 << 20, "{bytes} bytes");
+        Ok(())
+    })
+    .await?;
+
+    cluster.kill9(1).await?;
+    cluster.restart(1).await?;
+    for user in &users {
+        assert_eq!(cluster.node(1)?.increment(user, 1, request_id(user)).await?, 1, "{user} counted twice");
+        let found = client.execute_sql(database(user, "notes"), vec![statement("SELECT n FROM t", [])]).await?;
+        assert_eq!(single_integer(&found.results[0])?, 7);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_batch_whose_keys_were_separated_still_gets_its_reply() -> TestResult {
+    let (cluster, client) = start(1, 1, "").await?;
+    let increment = |key: &'static str| WriteOperation {
+        operation: Some(write_operation::Operation::Increment(IncrementRequest {
+            key: key.into(),
+            delta: 1,
+            ..Default::default()
+        })),
+    };
+    let mut node = cluster.node(1)?.key_value;
+    let mut send = async |sequence| {
+        let request_id = Some(RequestId { client_id: "client".into(), sequence, ..Default::default() });
+        node.batch(BatchRequest { operations: ["foo", "bar"].map(increment).into(), request_id })
+            .await
+            .map(tonic::Response::into_inner)
+    };
+    let first = send(1).await?;
+    split_to(&client, 2).await?;
+    assert_eq!(send(1).await?, first);
+    assert_eq!(send(2).await.err().as_ref().and_then(reason), Some(Reason::CrossShard));
+    Ok(())
+}
+
+/// Increments 16 keys through one pipeline, with many requests in flight, and checks each sum.
+async fn count_in_order(client: &Client, address: String, ends: &AtomicBool) -> Result<()> {
+    let (sender, mut receiver) = client.pipeline_to(&address).await?;
+    for id in (0..u64::MAX).take_while(|_| !ends.load(Ordering::Relaxed)) {
+        let increment =
+            IncrementRequest { key: format!("{address}-{}", id % 16).into(), delta: 1, ..Default::default() };
+        sender.send(PipelineRequest { id, request: Some(Request::Increment(increment)) }).await?;
+        if id >= 64 {
+            let answer = receiver.receive().await?.context("the pipeline has ended")?;
+            match answer.response {
+                Some(Response::Increment(sum)) if sum.value == answer.id as i64 / 16 + 1 => {}
+                other => bail!("request {} through {address} got {other:?}", answer.id),
+            }
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipelines_keep_their_order() -> TestResult {
+    let (cluster, client) = start(3, 1, "[replication]\nelection_min_ms = 2000\nelection_max_ms = 3000").await?;
+    let ends = AtomicBool::new(false);
+    let counting = try_join_all(cluster.endpoints().into_iter().map(|address| count_in_order(&client, address, &ends)));
+    let splitting = async { split_to(&client, 4).await.map(|()| ends.store(true, Ordering::Relaxed)) };
+    tokio::try_join!(counting, splitting)?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_shard_and_a_busy_one_split_by_themselves_but_not_for_one_hash_tag() -> TestResult {
+    let (cluster, client) = start(1, 3, "").await?;
+    let keys_in = |shard_id| {
+        (0..u32::MAX)
+            .map(|nth| format!("k{nth}"))
+            .filter(move |key| SlotRange::at_founding(shard_id, 3).has_key(key.as_bytes()))
+    };
+    let tag = keys_in(3).next().context("a tag")?;
+    for key in keys_in(1).take(40).flat_map(|key| [format!("{{{tag}}}{key}"), key]) {
+        client.put(key, Vec::from_iter(std::iter::repeat_with(rand::random::<u8>).take(32 << 10))).await?;
+    }
+    client.upload_library("work", "function spin() local n = 0 for i = 1, 100000 do n += i end return n end").await?;
+    set(&client, "split_mib", 1).await?;
+    set(&client, "split_busy_percent", 1).await?;
+    let mut busy = keys_in(2);
+    eventually("two shards have split", async || {
+        for key in busy.by_ref().take(8) {
+            client.call("work.spin", key, Vec::new()).await?;
+        }
+        check_split(&client, 5).await
+    })
+    .await?;
+    let events = cluster.command_line().succeeds(&["cluster", "events"]).await?;
+    assert!(events.contains("shard 1: the split into shard 4 has begun: it is larger than 1 MiB"), "{events}");
+    assert!(events.contains("shard 2: the split into shard 5 has begun: it is busy"), "{events}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_command_refuses_waits_and_cancels() -> TestResult {
+    let (mut cluster, client) = start(3, 1, "").await?;
+    let cirrus = cluster.command_line();
+    assert!(cirrus.fails(&["cluster", "split", "1"]).await?.contains("--accept-cross-shard"));
+    assert!(cirrus.succeeds(&["cluster", "split", "1", "--accept-cross-shard"]).await?.contains("has 2 data shards"));
+    for (argument, refusal) in
+        [("--to=1", "cannot be merged"), ("--to=1025", "2 to 1024, not 1025"), ("3", "1 to 2, not 3")]
+    {
+        assert!(cirrus.fails(&["cluster", "split", argument]).await?.contains(refusal), "{argument}");
+    }
+    let repeated =
+        client.split_shards(SplitShardsRequest { shard_id: 1, shard_count: 2, ..Default::default() }).await?;
+    assert_eq!(repeated.plan.context("no plan")?.splits, []);
+
+    cluster.kill9(3).await?;
+    eventually("the splits wait", async || {
+        let run = cirrus.run(&["cluster", "split", "--to", "4", "--no-wait"]).await?;
+        ensure!(run.output.contains("waits: node 3 is down"), "{run:?}");
+        Ok(())
+    })
+    .await?;
+    assert!(cirrus.succeeds(&["cluster", "split", "--cancel"]).await?.contains("has 2 data shards"));
+    // A node that has lost its disk gets the new shard as well.
+    cluster.wipe(3)?;
+    cluster.start_again(3)?;
+    cluster.wait_ready().await?;
+    assert_eq!(cluster.identical_replicas(vec![]).await?.len(), 3);
+    Ok(())
+}
