@@ -160,16 +160,19 @@ async fn the_printed_command_line_starts_a_node_that_gets_its_zones_share() -> T
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_removes_a_node_past_the_planner() -> TestResult {
+async fn nobody_removes_a_node_past_the_planner_or_fills_the_layout() -> TestResult {
     let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, ..ClusterOptions::default() }).await?;
     let mut node = node_client::NodeClient::connect(format!("http://{}", cluster.endpoint(1)?)).await?;
     let mut refusals = Vec::new();
-    for version in 0..10 {
-        let layout = Some(pb::StoredLayout { version, removed_node_ids: vec![1], ..Default::default() });
+    let removals = (0..10).map(|version| pb::StoredLayout { version, removed_node_ids: vec![1], ..Default::default() });
+    let padded = pb::StoredLayout { expected_nodes: [(9, "x".repeat(200_000))].into(), ..Default::default() };
+    for layout in removals.chain([padded]).map(Some) {
         let kind = Some(command::Kind::ChangeLayout(pb::ChangeLayout { layout, ..Default::default() }));
         let kind = Some(execute_request::Kind::Command(pb::Command { kind }));
         refusals.push(node.execute(pb::ExecuteRequest { shard_id: 0, kind }).await.err().context("accepted")?);
     }
-    assert!(refusals.iter().any(|refusal| refusal.message().contains("only the catalog's leader")), "{refusals:?}");
+    for text in ["only the catalog's leader", "an address has 200000 bytes"] {
+        assert!(refusals.iter().any(|refusal| refusal.message().contains(text)), "{refusals:?}");
+    }
     Ok(())
 }

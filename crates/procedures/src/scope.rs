@@ -51,7 +51,7 @@ impl KeyScope for ShardScope<'_> {
         Err(Failure::new(
             Reason::CrossShard,
             format!(
-                "key {key:?} is in another shard (by {tag:?}), the call runs in shard {}; give keys that belong \
+                "key {key:?} is in another shard (by the hash of {tag:?}), the call runs in shard {}; give keys that belong \
                  together one {{tag}}",
                 self.shard_id
             ),

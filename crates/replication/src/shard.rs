@@ -265,6 +265,11 @@ impl Shard {
         &self.sleep
     }
 
+    /// Whether the group is idle, and all its replicas are in touch with the leader.
+    pub fn is_asleep(&self) -> bool {
+        self.sleep.is_asleep()
+    }
+
     pub(crate) fn followers(&self) -> &Followers {
         &self.followers
     }

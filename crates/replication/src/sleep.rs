@@ -243,12 +243,15 @@ pub(crate) async fn share_heartbeats(groups: Weak<Groups>, links: Arc<Links>, ti
     metrics::describe_gauge!("cirrus_replicas_asleep", "Replicas whose groups sleep because they are idle");
     let asleep = metrics::gauge!("cirrus_replicas_asleep");
     let bound = Duration::from_millis(timing.election_min_ms);
-    loop {
+    // A sleeping leader wakes after `bound` without a confirmation, so two heartbeats in that time are enough.
+    let sleeping_steps = (timing.election_min_ms / 2 / timing.heartbeat_ms.max(1)).max(1);
+    for step in 0..u64::MAX {
         tokio::time::sleep(Duration::from_millis(timing.heartbeat_ms)).await;
         let Some(groups) = groups.upgrade() else { return };
         let (shards, now, mut round) = (groups.all(), Instant::now(), Round::new());
-        shards.values().for_each(|shard| shard.sleep().step(shard, now, &mut round));
-        asleep.set(shards.values().filter(|shard| shard.sleep().is_asleep()).count() as f64);
+        let is_due = |shard: &&Arc<Shard>| step.is_multiple_of(sleeping_steps) || !(shard.is_asleep() && shard.leads());
+        shards.values().filter(is_due).for_each(|shard| shard.sleep().step(shard, now, &mut round));
+        asleep.set(shards.values().filter(|shard| shard.is_asleep()).count() as f64);
         // Version 0.1 does not know shared heartbeats. Without confirmations, the groups stay awake.
         if links.peers().feature_level() < feature_level::LAYOUT {
             continue;

@@ -44,7 +44,7 @@ pub(crate) async fn keep_logs_short(groups: Weak<Groups>, links: Arc<Links>, tim
         let bounds = Bounds::new(&timing, sizes.iter().sum(), links.peers().space().free(), shards.len());
         let mut due = Vec::new();
         for (shard, bytes) in shards.iter().zip(sizes) {
-            if !round.is_multiple_of(SLEEPING_ROUNDS) && shard.sleep().is_asleep() {
+            if !round.is_multiple_of(SLEEPING_ROUNDS) && shard.is_asleep() {
                 continue;
             }
             shard.log_bytes().set(bytes as f64);

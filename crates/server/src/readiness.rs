@@ -10,8 +10,9 @@ use tonic_health::server::HealthReporter;
 
 /// How often the node's state is checked. Requests do not depend on this, since they notice changes themselves.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// The same for a node that is ready. Each check visits all shards.
+/// The same for a node that is ready. Each check visits all shards, so each of them adds to the interval.
 const READY_LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const READY_LOOK_PER_SHARD: Duration = Duration::from_millis(1);
 
 /// The services whose health is reported. "" stands for the whole node.
 const SERVICES: [&str; 5] = ["", "cirrus.v1.KeyValue", "cirrus.v1.Procedures", "cirrus.v1.Sql", "cirrus.v1.Cluster"];
@@ -62,7 +63,11 @@ pub(crate) async fn follow(node: Arc<ClusterNode>, state: watch::Sender<State>, 
         if *state.borrow() == State::Stopping {
             return;
         }
-        let pause = if seen == State::Ready { READY_LOOK_INTERVAL } else { LOOK_INTERVAL };
+        let pause = if seen == State::Ready {
+            READY_LOOK_INTERVAL + READY_LOOK_PER_SHARD * node.shard_count()
+        } else {
+            LOOK_INTERVAL
+        };
         advance(&state, seen);
         tokio::time::sleep(pause).await;
     }

@@ -70,8 +70,8 @@ pub(crate) enum ClusterCommand {
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("what").required(true)))]
 pub(crate) struct SplitArgs {
-    /// The shard's id.
-    #[arg(group = "what", value_parser = clap::value_parser!(u32).range(1..))]
+    /// The id of a data shard. The catalog (0) cannot be split.
+    #[arg(group = "what", value_parser = clap::value_parser!(u32).range(1..=i64::from(cirrus_proto::SHARDS_MAX)))]
     pub(crate) shard: Option<u32>,
     /// The number of data shards at the end. The shards with the most slots are split first.
     #[arg(long, group = "what", value_name = "SHARDS")]

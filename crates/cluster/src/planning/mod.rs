@@ -21,6 +21,7 @@ use cirrus_proto::settings::{MOVES_MAX, REPLACE_AFTER_SECONDS};
 use cirrus_proto::v1::{Move, NodeState, SlotRange};
 
 pub(crate) use self::departures::Departure;
+pub(crate) use self::splits::SPLIT_REASON_BYTES_MAX;
 
 /// Maximum number of the catalog's voters.
 const CATALOG_VOTERS_MAX: usize = 5;

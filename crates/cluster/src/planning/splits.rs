@@ -9,7 +9,7 @@ use super::Draft;
 
 /// Maximum number of entries that a voter may lack when a split begins. One that is further behind might need copies of both shards.
 const LAG_MAX: u64 = 1000;
-const REASON_CHARACTERS_MAX: usize = 100;
+pub(crate) const SPLIT_REASON_BYTES_MAX: usize = 64;
 
 impl Draft {
     /// Adds the splits that an operator asks for, unless they are planned or complete.
@@ -30,7 +30,7 @@ impl Draft {
         }
         if shard_id != 0 && wanted != before + 1 {
             return refused(format!(
-                "another split came first, so this one would make {} shards, not {wanted}",
+                "this split would make {} shards, not {wanted}; another one may have come first",
                 before + 1
             ));
         }
@@ -42,10 +42,11 @@ impl Draft {
                 ),
             });
         }
-        if before == 1 && !request.accept_cross_shard {
+        if before == 1 && shard_id <= 1 && !request.accept_cross_shard {
             return refused(
                 "the cluster has one shard, so batches and procedures may use any keys together. After a split, they would fail \
-                 with CROSS_SHARD unless their keys have a common hash tag. If they have, use --accept-cross-shard"
+                 with CROSS_SHARD unless their keys have a common hash tag, and a scan in a procedure would see only \
+                 one shard. If that is fine, use --accept-cross-shard"
                     .to_owned(),
             );
         }
@@ -108,7 +109,8 @@ impl Draft {
             let mut map = self.layout.shard_map(self.observed.first_shard_count, 0).ok()?;
             // The report may be older than the shard's last split. And at the limit, shards just keep growing.
             let split = (map.slots_of(shard_id) == facts.slots).then(|| map.split(shard_id))?.ok()?;
-            Some(Split { reason: facts.split_reason.chars().take(REASON_CHARACTERS_MAX).collect(), ..split })
+            let length = facts.split_reason.floor_char_boundary(SPLIT_REASON_BYTES_MAX);
+            Some(Split { reason: facts.split_reason[..length].to_owned(), ..split })
         })
     }
 

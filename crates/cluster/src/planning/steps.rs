@@ -39,7 +39,7 @@ pub(crate) enum Step {
 }
 
 /// What a shard's leader knows about the nodes.
-#[derive(Default)]
+#[derive(Default, PartialEq)]
 pub(crate) struct Surroundings {
     pub(crate) own_id: u64,
     pub(crate) members: BTreeMap<u64, Node>,

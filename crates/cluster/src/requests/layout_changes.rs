@@ -8,13 +8,15 @@ use std::time::Duration;
 use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{ChangeLayout, Command};
+use cirrus_proto::internal::v1::{ChangeLayout, Command, StoredLayout};
 use cirrus_proto::v1::{FinalizeUpgradeRequest, FinalizeUpgradeResponse, ListEventsRequest, ListEventsResponse};
 use cirrus_proto::{Failure, Reason, feature_level};
 use tokio::time::Instant;
 
+use super::nodes::{EXPECTED_NODES_MAX, check_address};
+use super::settings::VERSIONS_KEPT;
 use crate::node::ClusterNode;
-use crate::planning::Draft;
+use crate::planning::{Draft, SPLIT_REASON_BYTES_MAX, check_zone};
 use crate::survey::Survey;
 use crate::upkeep::layout;
 
@@ -90,6 +92,7 @@ impl ClusterNode {
         let shard = self.replication.shard(CATALOG_SHARD).filter(|shard| shard.leads());
         let before = catalog::layout(&shard.ok_or_else(|| self.elsewhere(CATALOG_SHARD))?.view())?;
         let after = change.layout.as_ref().ok_or_else(|| Failure::invalid_field("layout", "is missing"))?;
+        check_sizes(after).map_err(|problem| Failure::invalid_field("layout", problem))?;
         if after.version != before.version {
             return Err(Failure::new(Reason::NotReady, "another change to the cluster came first"));
         }
@@ -159,6 +162,26 @@ impl ClusterNode {
             }
         }
     }
+}
+
+/// Applies the limits of operators' requests. A layout that somebody has filled to its maximum size could never be changed again.
+fn check_sizes(layout: &StoredLayout) -> Result<(), String> {
+    let reason_bytes = layout.planned_splits.iter().map(|split| split.reason.len()).max().unwrap_or(0);
+    for (what, actual, limit) in [
+        ("expected nodes", layout.expected_nodes.len(), EXPECTED_NODES_MAX),
+        ("versions of the settings", layout.settings.len(), VERSIONS_KEPT),
+        ("bytes in the reason for a split", reason_bytes, SPLIT_REASON_BYTES_MAX),
+    ] {
+        if actual > limit {
+            return Err(format!("has {actual} {what}, the limit is {limit}"));
+        }
+    }
+    layout
+        .expected_nodes
+        .values()
+        .try_for_each(|address| check_address(address))
+        .map_err(|problem| format!("an address {problem}"))?;
+    layout.nodes.values().try_for_each(|node| check_zone(&node.zone)).map_err(|problem| format!("a zone {problem}"))
 }
 
 fn no_catalog() -> Failure {

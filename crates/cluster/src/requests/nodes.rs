@@ -14,7 +14,7 @@ use crate::planning::{Departure, Draft, NodeFacts, check_zone};
 use crate::upkeep::bootstrap::ADDRESS_BYTES_MAX;
 
 /// Maximum number of ids that are reserved for nodes which have not joined. Beyond it, a further node takes over the highest one.
-const EXPECTED_NODES_MAX: usize = 64;
+pub(super) const EXPECTED_NODES_MAX: usize = 64;
 
 impl ClusterNode {
     /// Reserves an id for the node at an address. If that node is already expected, or runs, returns its id.
@@ -158,7 +158,7 @@ fn reserve_id(draft: &mut Draft, address: &str) -> Result<u64, Failure> {
 }
 
 /// Accepts only plain names, since the address becomes part of a command line.
-fn check_address(address: &str) -> Result<(), String> {
+pub(super) fn check_address(address: &str) -> Result<(), String> {
     if address.len() > ADDRESS_BYTES_MAX {
         return Err(format!("has {} bytes, the limit is {ADDRESS_BYTES_MAX}", address.len()));
     }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::node::ClusterNode;
 use crate::planning::Draft;
 
-const VERSIONS_KEPT: usize = 20;
+pub(super) const VERSIONS_KEPT: usize = 20;
 
 impl ClusterNode {
     /// Returns the kept versions of the settings.

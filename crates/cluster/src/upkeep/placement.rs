@@ -17,6 +17,8 @@ use crate::node::ClusterNode;
 use crate::planning::steps::{Goal, Step, Surroundings, next_step};
 
 const TICK: Duration = Duration::from_millis(200);
+/// While nothing changes, a sleeping shard is only checked at one of this many ticks.
+const SLEEPING_TICKS: u64 = 10;
 const CHANGE_BOUND: Duration = Duration::from_secs(5);
 /// Maximum time for which a leadership transfer may block a shard's writes.
 const HAND_OVER_BOUND: Duration = Duration::from_secs(1);
@@ -30,23 +32,29 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
     let mut connected_since = BTreeMap::new();
     // The earliest time of the next hand-over, for each shard that this node leads.
     let mut hand_over_from: BTreeMap<u32, Instant> = BTreeMap::new();
-    loop {
+    // What the last tick was based on, if it found nothing to do.
+    let mut at_rest = None;
+    for tick in 0..u64::MAX {
         tokio::time::sleep(TICK).await;
         let known = node.layout.read().clone();
         let around = look_around(&node, &known, &mut connected_since);
         let mut shards = node.replication.shards();
         shards.retain(|_, shard| shard.leads());
         hand_over_from.retain(|shard_id, _| shards.contains_key(shard_id));
-        let mut steps = Vec::new();
+        let is_unchanged = at_rest.is_some_and(|(read_at, before)| read_at == known.read_at && around == before);
+        shards.retain(|_, shard| !is_unchanged || tick.is_multiple_of(SLEEPING_TICKS) || !shard.is_asleep());
+        let (mut steps, mut has_work) = (Vec::new(), false);
         for (shard_id, shard) in &shards {
             let is_settled =
                 *hand_over_from.entry(*shard_id).or_insert_with(|| Instant::now() + LEADER_SETTLE) <= Instant::now();
             let step = step_of(&node, shard, &known, &around).await;
+            has_work |= step.is_some();
             steps
                 .extend(step.filter(|step| is_settled || !matches!(step, Step::HandOver(_))).map(|step| (shard, step)));
         }
         let taken =
             futures::future::join_all(steps.iter().map(|(shard, step)| take(shard, *step, &known, &around))).await;
+        at_rest = (!has_work).then_some((known.read_at, around));
         for ((shard, step), result) in steps.into_iter().zip(taken) {
             if let Err(failure) = result {
                 tracing::warn!(shard = shard.id(), ?step, %failure, "placement: will try again");

@@ -16,6 +16,8 @@ use crate::planning::Draft;
 const TICK: Duration = Duration::from_millis(250);
 /// The time between two surveys while nothing moves, and the catalog does not change.
 const QUIET_INTERVAL: Duration = Duration::from_secs(2);
+/// It is longer by this much for each shard, since a survey visits all replicas.
+const QUIET_PER_SHARD: Duration = Duration::from_millis(10);
 const COMMAND_BOUND: Duration = Duration::from_secs(5);
 
 /// Plans whenever this node leads the catalog, until the node stops.
@@ -32,7 +34,7 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
         if applied == seen && Instant::now() < due {
             continue;
         }
-        (due, seen) = (Instant::now() + QUIET_INTERVAL, applied);
+        (due, seen) = (Instant::now() + QUIET_INTERVAL + QUIET_PER_SHARD * node.shard_count(), applied);
         match plan(&node, &mut silent_since).await {
             Ok(true) => due = Instant::now(),
             Ok(false) => {}

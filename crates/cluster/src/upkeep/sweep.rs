@@ -15,15 +15,18 @@ use tokio::time::Instant;
 use crate::node::ClusterNode;
 
 const TICK: Duration = Duration::from_millis(500);
+/// A sleeping shard is only checked at one of this many ticks. Reads hide its expired values all the same.
+const SLEEPING_TICKS: u64 = 6;
 /// Maximum number of removals in one sweep, so that it never blocks a shard for long.
 const SWEEP_LIMIT: u32 = 1000;
 const COMMAND_BOUND: Duration = Duration::from_secs(5);
 
 /// Regularly removes expired data from the shards that this node leads, until the node stops.
 pub(crate) async fn run(node: Arc<ClusterNode>) {
-    loop {
+    for tick in 0..u64::MAX {
         tokio::time::sleep(TICK).await;
         let (mut shards, limits) = (node.replication.shards(), node.limits());
+        shards.retain(|_, shard| tick.is_multiple_of(SLEEPING_TICKS) || !shard.is_asleep());
         // Check all shards on one thread, since changing threads costs more than checking an idle shard. `sweep` reports any failure.
         let due = threads::spawn_blocking(move || {
             shards.retain(|_, shard| shard.leads() && is_due(shard, &limits).unwrap_or(true));

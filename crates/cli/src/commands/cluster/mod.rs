@@ -80,7 +80,9 @@ async fn pause(global: &Global, resume: bool) -> Outcome {
     match global.output {
         Format::Json => output::json(&json!({ "paused": !resume }))?,
         Format::Table if resume => output::line("Replicas move again.")?,
-        Format::Table => output::line("No further move starts until `cirrus cluster resume`, even if a node dies.")?,
+        Format::Table => {
+            output::line("No further move or split starts until `cirrus cluster resume`, even if a node dies.")?
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

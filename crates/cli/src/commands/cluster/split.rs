@@ -24,8 +24,15 @@ pub(super) async fn run(global: &Global, args: SplitArgs) -> Outcome {
         request.shard_count =
             planned.splits.iter().find(|split| split.shard_id == shard_id).map_or(0, |split| split.new_shard_id);
     }
+    let before = if cancel { client.get_plan().await?.plan } else { None };
     let planned = client.split_shards(request).await?.plan.unwrap_or_default();
     let goal = planned_count(&planned);
+    if let Some(before) = before.filter(|_| global.output == Format::Table) {
+        output::line(format!(
+            "This drops {}.",
+            counted(planned_count(&before).saturating_sub(goal) as usize, "waiting split")
+        ))?;
+    }
     match global.output {
         Format::Json => {
             output::json(&json!({ "shard_count": goal, "dry_run": options.dry_run, "plan": plan::object(&planned) }))?

@@ -10,7 +10,7 @@ use cirrus_client::v1::{
 use cirrus_client::{Client, ClientError};
 use futures::future::join_all;
 
-use super::keys::{Numbered, batches, is_refused};
+use super::keys::{Numbered, batches, is_refused, next_batch};
 use super::source::Stored;
 
 /// In batches of up to this size, all keys are written at the same time, each with its own request.
@@ -20,7 +20,7 @@ const SINGLE_KEYS: usize = 32;
 pub(super) async fn store(client: &Client, pairs: Vec<Numbered>) -> Result<Stored, ClientError> {
     let mut stored = Stored::default();
     let mut batches = batches(pairs);
-    while let Some(mut batch) = batches.pop() {
+    while let Some(mut batch) = next_batch(&mut batches, client.shard_map()) {
         if batch.len() <= SINGLE_KEYS {
             stored.add(one_by_one(client, batch).await?);
             continue;

@@ -78,7 +78,7 @@ impl Keys {
     async fn store_in_order(&self, pairs: Vec<Numbered>) -> Result<Stored, ClientError> {
         let mut stored = Stored::default();
         let mut batches = batches(pairs);
-        while let Some(mut batch) = batches.pop() {
+        while let Some(mut batch) = next_batch(&mut batches, self.client.shard_map()) {
             let requests: Vec<PutRequest> = batch.iter().filter_map(|(_, pair)| pair.request(None)).collect();
             let (alive, expired) = (requests.len() as u64, (batch.len() - requests.len()) as u64);
             match self.put(requests).await {
@@ -176,10 +176,29 @@ pub(super) fn batches(pairs: Vec<Numbered>) -> Vec<Vec<Numbered>> {
     batches
 }
 
+/// Takes the next batch. If a split has separated its keys in the meantime, takes only those in the shard of the first.
+pub(super) fn next_batch(batches: &mut Vec<Vec<Numbered>>, map: Option<ShardMap>) -> Option<Vec<Numbered>> {
+    let batch = batches.pop()?;
+    let shard_of = |(_, pair): &Numbered| map.as_ref().map(|map| map.shard_of(&pair.key));
+    let first = batch.first().and_then(shard_of);
+    let (batch, rest): (Vec<_>, Vec<_>) = batch.into_iter().partition(|pair| shard_of(pair) == first);
+    batches.extend((!rest.is_empty()).then_some(rest));
+    Some(batch)
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn a_batch_from_before_a_split_becomes_one_batch_for_each_shard() {
+        let pairs = (0..100).map(|number| (number, Pair { key: format!("key{number}").into(), ..Pair::default() }));
+        let mut batches = batches(pairs.collect());
+        let taken: Vec<_> = std::iter::from_fn(|| next_batch(&mut batches, Some(ShardMap::even(3)))).collect();
+        assert_eq!((taken.len(), taken.concat().len()), (3, 100));
+        assert!(taken.iter().all(|batch| batch.is_sorted_by_key(|(number, _)| number)));
+    }
 
     #[test]
     fn batches_are_bounded_and_keep_the_order() {
