@@ -107,9 +107,12 @@ async fn freeing_space_needs_no_restart() -> TestResult {
     assert_eq!(refusal.reason(), Some(Reason::DiskFull));
     assert_eq!(client.get("key").await?.value, "before");
     client.delete("key").await?;
-    let planned =
-        cluster.command_line().succeeds(&["cluster", "split", "1", "--accept-cross-shard", "--dry-run"]).await?;
-    assert!(planned.contains("less free space"), "{planned}");
+    eventually("a split would wait", async || {
+        let run = cluster.command_line().run(&["cluster", "split", "1", "--accept-cross-shard", "--dry-run"]).await?;
+        ensure!(run.output.contains("less free space"), "{run:?}");
+        Ok(())
+    })
+    .await?;
     (1..=3).try_for_each(|node_id| cluster.set_fault(node_id, Fault::DiskIsNearlyFull, false))?;
     eventually("writes work again", async || Ok(client.put("key", "after").await?)).await?;
     Ok(check_whole(&mut cluster, "after").await?)

@@ -18,7 +18,8 @@ impl ClusterNode {
     /// Returns `None` if the node is ready: it belongs to a cluster, and none of its replicas is lost or without a leader. Otherwise
     /// returns the reason as readable text.
     pub fn not_ready(&self) -> Option<String> {
-        if let Some(why) = self.replication.outdated().or_else(|| self.failed()) {
+        let failed = || self.failed().map(|why| format!("{why}. Remove the cause, and restart the node"));
+        if let Some(why) = self.replication.outdated().or_else(failed) {
             return Some(why);
         }
         let disk = self.replication.disk();

@@ -90,8 +90,8 @@ impl ClusterNode {
         })
     }
 
-    /// After a split has made `shard_id` refuse a request for `slots`: returns the shard that has them now. Returns the failure if the map has
-    /// no single such shard in time.
+    /// After a split has made `shard_id` refuse a request for `slots`: returns the shard that has them now. Returns the failure if the map
+    /// has no single such shard in time.
     pub(crate) async fn follow_split(
         &self,
         shard_id: u32,

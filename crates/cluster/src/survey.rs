@@ -109,6 +109,7 @@ impl Survey {
             NodeFacts {
                 silent_for: (!works).then_some(Duration::ZERO),
                 zone: own.map(|own| own.zone.clone()),
+                is_ready: self.answer_of(node_id).is_some_and(|answer| answer.not_ready.is_empty()),
                 is_full: own.is_some_and(|own| own.disk_low),
                 free_bytes: disk.map_or(0, |disk| {
                     if disk.disk_total_bytes == 0 {

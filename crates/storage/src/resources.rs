@@ -27,6 +27,8 @@ pub struct StorageConfig {
     pub background_threads: u16,
     /// Maximum number of table files that one shard's state keeps open.
     pub state_open_files_max: u16,
+    /// Whether files that consist largely of deletions are compacted at once. This frees the leftovers of a split without new writes.
+    pub compacts_deletions: bool,
     /// Free disk space below which the node stores no new data, in bytes. Flushes, compactions and the log need this reserve.
     pub disk_reserve_bytes: u64,
     /// The settings of the node's log.
@@ -43,6 +45,7 @@ impl Default for StorageConfig {
             background_bytes_per_second: 256 << 20,
             background_threads: 2,
             state_open_files_max: 128,
+            compacts_deletions: true,
             disk_reserve_bytes: 512 << 20,
             log: LogConfig::default(),
         }

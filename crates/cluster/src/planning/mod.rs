@@ -73,6 +73,8 @@ pub(crate) struct NodeFacts {
     pub(crate) zone: Option<String>,
     /// Whether the node's disk is nearly full.
     pub(crate) is_full: bool,
+    /// Whether the node has answered that all its replicas work.
+    pub(crate) is_ready: bool,
     /// The space for further replicas. 0 if the node did not answer.
     pub(crate) free_bytes: u64,
 }
@@ -84,7 +86,13 @@ impl NodeFacts {
 
     /// Returns the facts of a healthy node with a large, empty disk.
     pub(crate) fn fresh(zone: &str) -> NodeFacts {
-        NodeFacts { silent_for: None, zone: Some(zone.to_owned()), is_full: false, free_bytes: u64::MAX }
+        NodeFacts {
+            silent_for: None,
+            zone: Some(zone.to_owned()),
+            is_full: false,
+            is_ready: true,
+            free_bytes: u64::MAX,
+        }
     }
 }
 

@@ -120,11 +120,12 @@ impl Draft {
             return Some("it has no leader".to_owned());
         };
         let of_node = |id: &u64| match self.observed.nodes.get(id).filter(|node| node.has_answered()) {
-            _ if !self.is_active(*id) => Some(format!("node {id} is {}", self.state(*id).name())),
+            _ if self.state(*id).is_leaving() => Some(format!("node {id} is leaving")),
             // Both shards rewrite the files that they share at first.
             Some(node) if node.free_bytes <= facts.bytes => {
                 Some(format!("node {id} has less free space than the shard's size"))
             }
+            Some(node) if !node.is_ready => Some(format!("node {id} is not ready")),
             Some(_) if self.works(*id) && !facts.unreached.contains(id) => None,
             _ => Some(format!("node {id} is down")),
         };

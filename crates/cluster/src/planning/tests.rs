@@ -170,3 +170,16 @@ fn a_voter_that_is_down_goes_before_one_that_the_majority_needs() {
     draft.advance();
     assert_eq!(draft.layout.shards[&0].voters, [1, 3, 4, 5]);
 }
+
+#[test]
+fn a_split_waits_until_its_nodes_are_ready_and_then_cannot_be_cancelled() {
+    let mut draft = settled(cluster(&["", "", ""], 2));
+    draft.plan_splits(cirrus_proto::v1::SplitShardsRequest { shard_count: 4, ..Default::default() }).unwrap();
+    for is_ready in [false, true] {
+        draft.observed.nodes.get_mut(&3).unwrap().is_ready = is_ready;
+        draft.advance();
+        assert_eq!(draft.layout.running_split().is_some(), is_ready, "{:?}", draft.plan());
+    }
+    draft.cancel_splits();
+    assert_eq!(draft.layout.planned_splits.len(), 1);
+}

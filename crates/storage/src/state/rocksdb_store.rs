@@ -258,8 +258,7 @@ fn column_families(config: &StorageConfig, resources: &RocksDbResources) -> Vec<
             // Filters only speed up lookups of single keys. The expiry table is only scanned, and the other tables without a filter are
             // small.
             resources.set_table_format(&mut options, matches!(*name, "data" | "sessions" | "sql"));
-            if matches!(*name, "data" | "sql") {
-                // Compact files that consist largely of deletions, so that the leftovers of a split free their space without new writes.
+            if config.compacts_deletions && matches!(*name, "data" | "sql") {
                 options.add_compact_on_deletion_collector_factory(4096, 1024, 0.25);
             }
             ColumnFamilyDescriptor::new(*name, options)

@@ -23,6 +23,8 @@ pub(crate) fn scratch() -> TempDir {
 
 pub(crate) fn resources() -> SharedResources {
     SharedResources::new(StorageConfig {
+        // Tests cut the power during a flush by mixing the files from before and after it, so no compaction may follow it.
+        compacts_deletions: false,
         block_cache_bytes: 4 << 20,
         write_buffer_bytes: 32 << 20,
         state_buffer_bytes: 64 << 10,
