@@ -43,7 +43,7 @@ where
         self.held.push((pending, operation));
     }
 
-    /// Records an answer, so that no earlier request for the same key runs after it. Keys that stay in their shard overtake no held request.
+    /// Records an answer, so that no earlier request for the same key runs after it. Keys that have not moved overtake no held request.
     pub(super) fn note_answer(&mut self, pending: &Pending, operation: &Operation) {
         if self.shards.shard_count() == self.shard_count || self.has_moved(pending, operation) {
             self.lane(pending.shard_id).pass(pending.number);
