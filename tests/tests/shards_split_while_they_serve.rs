@@ -1,6 +1,6 @@
 //! Shards split, on command and by themselves. No request fails, and nothing is lost or seen twice.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -172,21 +172,40 @@ async fn a_batch_whose_keys_were_separated_still_gets_its_reply() -> TestResult 
     Ok(())
 }
 
-/// Increments 16 keys through one pipeline, with many requests in flight, and checks each sum.
+/// Increments 16 keys through one pipeline, with many requests in flight, and checks each sum. If the new shard gets another leader,
+/// an overtaken request may be refused, as after any change of leader. But it must never take effect late.
 async fn count_in_order(client: &Client, address: String, ends: &AtomicBool) -> Result<()> {
     let (sender, mut receiver) = client.pipeline_to(&address).await?;
+    let mut answers = BTreeMap::new();
     for id in (0..u64::MAX).take_while(|_| !ends.load(Ordering::Relaxed)) {
         let increment =
             IncrementRequest { key: format!("{address}-{}", id % 16).into(), delta: 1, ..Default::default() };
         sender.send(PipelineRequest { id, request: Some(Request::Increment(increment)) }).await?;
         if id >= 64 {
             let answer = receiver.receive().await?.context("the pipeline has ended")?;
-            match answer.response {
-                Some(Response::Increment(sum)) if sum.value == answer.id as i64 / 16 + 1 => {}
-                other => bail!("request {} through {address} got {other:?}", answer.id),
-            }
+            answers.insert(answer.id, answer.response);
         }
     }
+    drop(sender);
+    while let Some(answer) = receiver.receive().await? {
+        answers.insert(answer.id, answer.response);
+    }
+    let (mut counts, mut failed) = ([(0, 0); 16], 0);
+    for (id, answer) in &answers {
+        let (least, most) = &mut counts[*id as usize % 16];
+        match answer {
+            Some(Response::Increment(sum)) if (*least + 1..=*most + 1).contains(&sum.value) => {
+                (*least, *most) = (sum.value, sum.value)
+            }
+            Some(Response::Failure(failure)) if ["NOT_LEADER", "OUTCOME_UNKNOWN"].contains(&&*failure.reason) => {
+                *most += i64::from(failure.reason == "OUTCOME_UNKNOWN");
+                failed += 1;
+            }
+            other => bail!("request {id} through {address} got {other:?} after {least}"),
+        }
+    }
+    eprintln!("{failed} of {} requests through {address} failed", answers.len());
+    ensure!(failed * 2 < answers.len());
     Ok(())
 }
 
