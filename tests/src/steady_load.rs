@@ -50,11 +50,13 @@ impl SteadyLoad {
                 .extend(events.iter().filter(|event| event.is_acknowledged_write()).map(|event| event.ended));
         }
         writes.values_mut().for_each(|times| times.sort_unstable());
-        let gap =
-            writes.values().flat_map(|times| times.windows(2)).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+        let pairs = writes.values().flat_map(|times| times.windows(2));
+        let mut gaps: Vec<_> = pairs.map(|pair| (pair[1] - pair[0], pair[0])).collect();
+        gaps.sort_unstable();
+        let gaps: Vec<_> = gaps.iter().rev().take(8).map(|(gap, at)| format!("{gap:.0?} at {at:.1?}")).collect();
         let (operations, p99, quiet) = (recorder.counts().0, p99(&history), self.quiet_p99);
         eprintln!(
-            "{operations} operations; p99 {p99:?}, at first {quiet:?}; longest time without a write to a shard {gap:?}"
+            "{operations} operations; p99 {p99:?}, at first {quiet:?}; longest times without a write to a shard: {gaps:?}"
         );
         assert_linearizable(&history);
         ensure!(recorder.failures() == 0, "{} of {operations} operations failed", recorder.failures());

@@ -13,7 +13,11 @@ use cirrus_tests::wait::eventually;
 /// Waits until the data is spread evenly over the nodes that run.
 async fn wait_even(cluster: &TestCluster) -> Result<()> {
     let client = cluster.client(true).await?;
-    eventually("replicas and leaders are even", async || check_even(&client, &cluster.awake()).await.map(drop)).await
+    let status =
+        eventually("replicas and leaders are even", async || check_even(&client, &cluster.awake()).await).await?;
+    let shares = Vec::from_iter(status.nodes.iter().map(|node| (node.replicas, node.leaders, node.state_bytes)));
+    eprintln!("each node's replicas, leaders and bytes: {shares:?}");
+    Ok(())
 }
 
 async fn crash(cluster: &mut TestCluster, load: &SteadyLoad, node_id: u64) -> Result<()> {

@@ -121,6 +121,7 @@ impl Page {
     async fn type_all(&self) -> Result<(TestCluster, Reader)> {
         let options = ClusterOptions { nodes: self.nodes, shards: self.shards, ..ClusterOptions::default() };
         let cluster = TestCluster::start(options).await?;
+        cluster.wait_spread().await?;
         let directory = cluster.directory()?.join("reader");
         prepare(&directory)?;
         let reader = Reader { directory, endpoints: cluster.endpoints().join(",") };

@@ -13,7 +13,9 @@ use cirrus_tests::workload::{Access, Mix, Workload};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_agree_on_one_leader_for_every_shard() -> TestResult {
-    let cluster = TestCluster::start(ClusterOptions { shards: 8, ..ClusterOptions::default() }).await?;
+    let mut cluster = TestCluster::start(ClusterOptions { shards: 8, ..ClusterOptions::default() }).await?;
+    cluster.wait_spread().await?;
+    cluster.wait_ready().await?;
     let mut slots_seen = Vec::new();
     let reference = cluster.node(1)?.status().await?;
     for node_id in cluster.node_ids() {

@@ -39,7 +39,7 @@ const BATCH_BYTES_TARGET: usize = 1024 * 1024;
 /// A batch on a runtime thread takes no further command once its evaluation has taken this long.
 const SHARED_TIME_TARGET: Duration = Duration::from_millis(2);
 /// A batch on the shard's own thread takes no further command once its evaluation has taken this long.
-const OWN_TIME_TARGET: Duration = Duration::from_millis(10);
+pub(crate) const OWN_TIME_TARGET: Duration = Duration::from_millis(10);
 
 /// Runs commands. Owns the tools that they need, such as Luau VMs and SQLite connections.
 pub trait Evaluator: Send + 'static {

@@ -157,10 +157,10 @@ impl TestCluster {
         .await
     }
 
-    /// Waits until each data shard is led by its preferred node. From then on, the leaders do not change as long as all nodes keep running.
+    /// Waits until each shard is led by its preferred node. From then on, the leaders do not change as long as all nodes keep running.
     pub async fn wait_spread(&self) -> Result<()> {
         let nodes = self.node_ids();
-        for shard_id in 1..=self.options.shards {
+        for shard_id in 0..=self.options.shards {
             let preferred = nodes[shard_id as usize % nodes.len()];
             eventually(&format!("node {preferred} leads shard {shard_id}"), async || {
                 let leader = self.leader_of_shard(shard_id).await?;

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::{
     DiskStall, HALF_WRITTEN, QUICK, REFUSED, SLOW, Settings, TestNode, increment, incremented, put, soon, until, value,
 };
+use crate::evaluation::OWN_TIME_TARGET;
 use crate::executor::IN_FLIGHT_MAX;
 use crate::shard::Shard;
 use crate::state_machine::read_fence;
@@ -82,7 +83,11 @@ async fn commands_that_wait_together_share_an_entry_and_keep_their_order() {
     let mut submitted = vec![shard.submit(increment("counter"), soon()).unwrap()];
     until("the executor is busy", || node.evaluations.begun() == 1).await;
     submitted.extend((0..200).map(|_| shard.submit(increment("counter"), soon()).unwrap()));
+    let released = Instant::now();
     node.evaluations.release();
+    until("all are evaluated", || node.evaluations.begun() == 201).await;
+    // A batch also ends when its time is up.
+    let timed_out = released.elapsed().div_duration_f64(OWN_TIME_TARGET) as usize;
 
     let mut entries = BTreeSet::new();
     for (nth, submitted) in submitted.into_iter().enumerate() {
@@ -90,7 +95,7 @@ async fn commands_that_wait_together_share_an_entry_and_keep_their_order() {
         assert_eq!(incremented(&executed), nth as i64 + 1);
         entries.insert(executed.applied_index);
     }
-    assert!(entries.len() <= 3, "201 commands in entries {entries:?}");
+    assert!(entries.len() <= 2 + timed_out, "201 commands in entries {entries:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -105,7 +105,9 @@ async fn no_group_runs_again_after_its_nodes_log_has_failed() {
 async fn a_node_whose_log_failed_knows_it_before_the_next_write() {
     let node = TestNode::lead_alone(Settings { shard_id: 28, ..Settings::default() }).await;
     node.settings.syncs_fail.store(true, Ordering::Relaxed);
-    node.replication.context.log.shard(u32::MAX).save_committed(None).unwrap();
+    // An earlier write may already have failed.
+    let saved = node.replication.context.log.shard(u32::MAX).save_committed(None);
+    assert!(saved.is_ok() || node.replication.failed().is_some(), "{saved:?}");
     until("the node fails", || node.replication.failed().is_some()).await;
     assert_eq!(node.replication.disk().wait, Duration::ZERO);
 }

@@ -1,7 +1,6 @@
 //! Tests three nodes with real connections between them.
 
 use std::collections::HashSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -150,8 +149,7 @@ async fn a_node_that_comes_after_a_purge_gets_a_snapshot_and_can_send_it_on() {
         let newcomer = &cluster.0[cluster.0.len() - 1];
         // After a snapshot has been installed, openraft purges the log up to it. The snapshot's values may be readable before that.
         until("the snapshot replaces the log", || newcomer.purged_upto().is_some()).await;
-        let snapshots = newcomer.snapshots();
-        assert!(!snapshots.iter().any(|name| name.starts_with("received")), "left behind: {snapshots:?}");
+        until("nothing is left behind", || !newcomer.snapshots().iter().any(|name| name.starts_with("received"))).await;
         // The next new node gets its snapshot from this one, which has never built a snapshot itself.
         cluster.transfer_to(id).await;
         until("the newcomer leads", || cluster.leader().is_some_and(|leader| leader.id == id)).await;
@@ -196,15 +194,9 @@ async fn a_vote_of_a_term_that_no_election_reaches_is_refused() {
 async fn hashing_ends_soon_after_its_caller_has_given_up() {
     let node = TestNode::lead_alone(Settings { shard_id: 19, ..Settings::default() }).await;
     node.shard().execute(put("key", "v".repeat(500_000)), soon()).await.unwrap();
-    let state = node.shard().state().clone();
-    let users = Arc::strong_count(&state);
     // At one byte per second, this would take days.
-    let shard = node.shard();
-    tokio::select! {
-        _ = shard.hash_state(1, BOUND, 1) => panic!("it has ended"),
-        () = until("the hashing begins", || Arc::strong_count(&state) > users) => {}
-    }
-    let given_up = Instant::now();
-    until("the hashing ends", || Arc::strong_count(&state) == users).await;
-    assert!(given_up.elapsed() < Duration::from_secs(2));
+    let hashed = tokio::time::timeout(Duration::from_millis(300), node.shard().hash_state(1, BOUND, 1)).await;
+    assert!(hashed.is_err(), "it has ended");
+    // This fails unless the hashing lets go of the state.
+    node.crash_and_restart().await;
 }

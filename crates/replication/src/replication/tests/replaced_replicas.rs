@@ -54,9 +54,10 @@ async fn a_replica_that_is_being_filled_outlives_a_change_of_leaders() {
     let shard = loser.shard();
     loser.replication.groups.set_lost(Target { shard_id, replica_id }, "as the test wants".to_owned());
     shard.stop().await;
-    let state = std::sync::Arc::downgrade(shard.state());
+    let state = shard.state().clone();
     drop(shard);
-    until("its state is closed", || state.strong_count() == 0).await;
+    until("everybody else let go of the state", || std::sync::Arc::strong_count(&state) == 1).await;
+    drop(state);
     cluster
         .on_leader("a learner", async |shard| match shard.report().lost_voters.contains(&3) {
             true => shard.add_learner(loser.member(), CHANGE_BOUND).await,
