@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_proto::{LEADER_METADATA, Reason, ShardMap};
+use cirrus_proto::{LEADER_METADATA, ShardMap};
 use http::HeaderValue;
 use tokio::time::Instant;
 
@@ -193,10 +193,6 @@ impl Client {
         match trouble.leader() {
             Some(leader) => router.learn_leader(route, leader),
             None if trouble.casts_doubt_on_the_map() => router.refresh_soon(),
-            // The caller may have grouped the keys by a map from before a split.
-            None if matches!(&trouble, Trouble::Failed(failure) if failure.reason == Reason::CrossShard) => {
-                router.refresh_soon()
-            }
             None => {}
         }
         let decision = decide(&trouble, retry.resendable);

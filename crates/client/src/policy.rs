@@ -114,7 +114,7 @@ impl Trouble {
         }
     }
 
-    /// Whether the shard map may be out of date.
+    /// Whether the shard map may be out of date. After CROSS_SHARD, the caller may have grouped its keys by a map from before a split.
     pub(crate) fn casts_doubt_on_the_map(&self) -> bool {
         match self {
             Trouble::NotSent(_) | Trouble::Lost(_) | Trouble::TimedOut(_) => true,
@@ -126,6 +126,7 @@ impl Trouble {
                     | Reason::ShuttingDown
                     | Reason::OutcomeUnknown
                     | Reason::DeadlineExceeded
+                    | Reason::CrossShard
             ),
             Trouble::Foreign(code, _) => *code == Code::Unavailable,
         }

@@ -63,8 +63,7 @@ impl ClusterNode {
     fn grow_map(&self, layout: &StoredLayout, shard_count: u32) {
         let Some(membership) = self.membership.get().filter(|_| self.shard_count() < shard_count) else { return };
         let mut map = membership.shard_map.write();
-        let begun = layout.splits.iter().copied().chain(layout.running_split().map(|split| split.shard_id));
-        for (new_shard_id, shard_id) in (membership.first_shard_count + 1..=shard_count).zip(begun) {
+        for (new_shard_id, shard_id) in (membership.first_shard_count + 1..=shard_count).zip(layout.begun_splits()) {
             if new_shard_id == map.shard_count() + 1 {
                 self.replication.expect_leader(new_shard_id);
                 if let Err(failure) = Arc::make_mut(&mut map).split(shard_id) {
@@ -123,9 +122,7 @@ impl ClusterNode {
         if shard_id <= first_count || self.replication.stores_replica(shard_id) {
             return true;
         }
-        let parents: Vec<u32> =
-            layout.splits.iter().copied().chain(layout.running_split().map(|split| split.shard_id)).collect();
-        let parent_of = |child: u32| parents.get(child.checked_sub(first_count + 1)? as usize).copied();
+        let parent_of = |child: u32| layout.begun_splits().nth(child.checked_sub(first_count + 1)? as usize);
         let mut lineage = std::iter::successors(Some(shard_id), |child| parent_of(*child));
         let is_due = |child: u32| {
             parent_of(child).and_then(|parent| self.replication.shard(parent)).is_some_and(|parent| {

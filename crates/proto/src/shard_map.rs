@@ -107,6 +107,11 @@ impl StoredLayout {
         Ok(map)
     }
 
+    /// Returns the shards whose splits have begun or are complete, in the order of the new shards' ids.
+    pub fn begun_splits(&self) -> impl Iterator<Item = u32> {
+        self.splits.iter().copied().chain(self.running_split().map(|split| split.shard_id))
+    }
+
     /// Returns the split that has begun, and is not known to be complete.
     pub fn running_split(&self) -> Option<&Split> {
         self.planned_splits.first().filter(|split| split.running)

@@ -47,8 +47,6 @@ pub(crate) struct StateMachine {
     splits: Arc<Splits>,
     /// The last write of buffered effects to RocksDB, if it may still be running.
     write_back: Option<JoinHandle<Result<(), StorageError>>>,
-    /// Whether the leftovers of a split have just been deleted. They free their space only after a flush.
-    is_flush_due: bool,
     skipped: metrics::Counter,
     applied_proposals: metrics::Counter,
 }
@@ -76,7 +74,6 @@ impl StateMachine {
             stops,
             splits,
             write_back: None,
-            is_flush_due: false,
             skipped: metrics::counter!("cirrus_proposals_skipped_total", "shard" => shard.clone()),
             applied_proposals: metrics::counter!("cirrus_proposals_applied_total", "shard" => shard),
         })
@@ -144,7 +141,10 @@ impl StateMachine {
             self.splits.set(own_slots);
         }
         self.state.apply(&batch).map_err(into_io)?;
-        self.is_flush_due |= own_slots.is_some_and(|own| !own.has_leftovers);
+        // The deleted leftovers of a split free their space only after a flush.
+        if own_slots.is_some_and(|own| !own.has_leftovers) {
+            self.flush().await?;
+        }
         self.write_back_if_due().await?;
         self.applied.set_next(applied_index + 1);
         for (responder, outcome) in responses {
@@ -171,14 +171,20 @@ impl StateMachine {
         threads::spawn_blocking(move || state.write_back())
     }
 
+    /// Starts a flush on a blocking thread, once the running write-back has ended.
+    async fn flush(&mut self) -> io::Result<()> {
+        if let Some(running) = self.write_back.take() {
+            running.await.map_err(io::Error::other)?.map_err(into_io)?;
+        }
+        let state = self.state.clone();
+        self.write_back = Some(threads::spawn_blocking(move || state.flush()));
+        Ok(())
+    }
+
     /// Starts to write back a full buffer on a blocking thread. If the last write-back failed, returns its error.
     async fn write_back_if_due(&mut self) -> io::Result<()> {
         if let Some(ended) = self.write_back.take_if(|running| running.is_finished()) {
             ended.await.map_err(io::Error::other)?.map_err(into_io)?;
-        }
-        if self.write_back.is_none() && std::mem::take(&mut self.is_flush_due) {
-            let state = self.state.clone();
-            self.write_back = Some(threads::spawn_blocking(move || state.flush()));
         }
         if self.write_back.is_none() && self.state.is_write_back_due() {
             self.write_back = Some(self.write_back());

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Done};
-use cirrus_proto::{Advice, Failure};
 use cirrus_replication::Shard;
 use tokio::time::Instant;
 
+use super::attempts::log_failure;
 use crate::node::ClusterNode;
 
 const TICK: Duration = Duration::from_secs(1);
@@ -20,12 +21,8 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
         tokio::time::sleep(TICK).await;
         for shard_id in 1..=node.shard_count() {
             let Some(shard) = node.replication.shard(shard_id) else { continue };
-            match sweep(&shard).await {
-                Ok(()) => {}
-                Err(failure) if failure.advice() == Advice::Report => {
-                    tracing::error!(shard = shard_id, %failure, "the leftovers of a split cannot be deleted");
-                }
-                Err(failure) => tracing::debug!(shard = shard_id, %failure, "deleting leftovers is put off"),
+            if let Err(failure) = sweep(&shard).await {
+                log_failure(shard_id, "deleting the leftovers of a split", &failure);
             }
         }
     }

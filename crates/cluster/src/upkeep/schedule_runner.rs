@@ -13,15 +13,16 @@ use std::time::Duration;
 
 use cirrus_engine::schedules::{self, Next};
 use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, RunSchedule, ScheduleTurn, reply};
 use cirrus_proto::v1::{Schedule, SlotRange};
-use cirrus_proto::{Advice, Failure};
 use cirrus_replication::Shard;
 use futures::StreamExt as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::attempts::log_failure;
 use super::schedule_metrics::ScheduleMetrics;
 use crate::node::ClusterNode;
 
@@ -217,7 +218,7 @@ async fn round(shard: Arc<Shard>, due: Vec<Arc<Schedule>>, there: Option<HashSet
             let turn = match take_turn(&shard, &schedule).await {
                 Ok(turn) => turn,
                 Err(failure) => {
-                    report(&shard, &schedule.name, &failure);
+                    log_failure(shard.id(), format_args!("running the schedule {}", schedule.name), &failure);
                     Turn { look_again: Instant::now() + BACKOFF, done: None }
                 }
             };
@@ -270,7 +271,7 @@ async fn forget_gone(shard: &Shard, there: &HashSet<u64>) -> bool {
     let gone = match schedules::recorded(&shard.view()) {
         Ok(recorded) => recorded.into_iter().filter(|(_, id)| !there.contains(id)),
         Err(failure) => {
-            report(shard, "", &failure);
+            log_failure(shard.id(), "searching for deleted schedules", &failure);
             return false;
         }
     };
@@ -278,17 +279,9 @@ async fn forget_gone(shard: &Shard, there: &HashSet<u64>) -> bool {
         if let Err(failure) =
             propose(shard, RunSchedule { name: name.clone(), forget: true, ..Default::default() }).await
         {
-            report(shard, &name, &failure);
+            log_failure(shard.id(), format_args!("dropping the schedule {name}"), &failure);
             return false;
         }
     }
     true
-}
-
-fn report(shard: &Shard, schedule: &str, failure: &Failure) {
-    match failure.advice() {
-        Advice::Report => tracing::error!(shard = shard.id(), schedule, %failure, "a turn of a schedule failed"),
-        // Leadership moved, or the shard is busy: try again next turn.
-        _ => tracing::debug!(shard = shard.id(), schedule, %failure, "a turn of a schedule is put off"),
-    }
 }

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use cirrus_engine::{Transaction, evaluate};
 use cirrus_machine::threads;
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, SweepExpired, reply};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::{Advice, Failure};
 use cirrus_replication::Shard;
 use tokio::time::Instant;
 
+use super::attempts::log_failure;
 use crate::node::ClusterNode;
 
 const TICK: Duration = Duration::from_millis(500);
@@ -37,13 +38,8 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
             .inspect_err(|error| tracing::error!(%error, "the check for expired data failed"))
             .unwrap_or_default()
         {
-            match sweep(&shard).await {
-                Ok(()) => {}
-                Err(failure) if failure.advice() == Advice::Report => {
-                    tracing::error!(shard = shard_id, %failure, "sweep failed");
-                }
-                // Leadership moved, or the shard is busy: try again next tick.
-                Err(failure) => tracing::debug!(shard = shard_id, %failure, "sweep put off"),
+            if let Err(failure) = sweep(&shard).await {
+                log_failure(shard_id, "removing expired data", &failure);
             }
         }
     }
