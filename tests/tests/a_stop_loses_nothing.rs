@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use cirrus_proto::{Failure, Reason};
 use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::node_client::{NodeClient, certainly_refused, reason};
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::wait::eventually;
 use cirrus_tests::writers::Writers;
 use tokio::task::JoinHandle;
 
@@ -70,6 +71,7 @@ async fn clients_of_that_node_alone_know_what_became_of_each_request() -> TestRe
         let exit = cluster.stop(node_id).await?;
         took.push(told.elapsed());
         assert!(exit.success(), "node {node_id} ended with {exit}");
+        assert!(!cluster.log_of(node_id)?.contains("failed to send RaftMsg"), "a normal stop is no error");
         cluster.start_again(node_id)?;
     }
     cluster.wait_ready().await?;
@@ -151,7 +153,13 @@ async fn the_last_of_three_nodes_stops_without_delay() -> TestResult {
         cluster.kill9(node_id).await?;
     }
     let hopeful = hopeful(&node, 2 * KEYS);
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    eventually("all writes have arrived", async || {
+        let answered = hopeful.iter().filter(|put| put.is_finished()).count();
+        let waiting = cluster.metric(last, r#"cirrus_requests_in_flight{kind="requests"}"#).await? as usize;
+        ensure!(answered + waiting >= hopeful.len(), "{answered} are answered, and {waiting} wait");
+        Ok(())
+    })
+    .await?;
     let told = Instant::now();
     assert!(cluster.stop(last).await?.success());
     let took = told.elapsed();

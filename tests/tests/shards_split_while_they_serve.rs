@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Client;
 use cirrus_proto::Reason;
 use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{
-    BatchRequest, IncrementRequest, PipelineRequest, PutRequest, RequestId, ScanRequest, SlotRange, SplitShardsRequest,
-    SqlListRequest, WriteOperation, write_operation,
+    BatchRequest, IncrementRequest, PipelineRequest, PutRequest, RequestId, ScanRequest, ScheduleProcedureRequest,
+    SlotRange, SplitShardsRequest, SqlListRequest, WriteOperation, write_operation,
 };
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::node_client::reason;
@@ -172,8 +172,7 @@ async fn a_batch_whose_keys_were_separated_still_gets_its_reply() -> TestResult 
     Ok(())
 }
 
-/// Increments 16 keys through one pipeline, with many requests in flight, and checks each sum. If the new shard gets another leader,
-/// an overtaken request may be refused, as after any change of leader. But it must never take effect late.
+/// Increments 16 keys through one pipeline, with many requests in flight, and checks each sum.
 async fn count_in_order(client: &Client, address: String, ends: &AtomicBool) -> Result<()> {
     let (sender, mut receiver) = client.pipeline_to(&address).await?;
     let mut answers = BTreeMap::new();
@@ -190,31 +189,24 @@ async fn count_in_order(client: &Client, address: String, ends: &AtomicBool) -> 
     while let Some(answer) = receiver.receive().await? {
         answers.insert(answer.id, answer.response);
     }
-    let (mut counts, mut failed) = ([(0, 0); 16], 0);
-    for (id, answer) in &answers {
-        let (least, most) = &mut counts[*id as usize % 16];
-        match answer {
-            Some(Response::Increment(sum)) if (*least + 1..=*most + 1).contains(&sum.value) => {
-                (*least, *most) = (sum.value, sum.value)
-            }
-            Some(Response::Failure(failure)) if ["NOT_LEADER", "OUTCOME_UNKNOWN"].contains(&&*failure.reason) => {
-                *most += i64::from(failure.reason == "OUTCOME_UNKNOWN");
-                failed += 1;
-            }
-            other => bail!("request {id} through {address} got {other:?} after {least}"),
-        }
+    for (id, answer) in answers {
+        let is_right = matches!(&answer, Some(Response::Increment(sum)) if sum.value == id as i64 / 16 + 1);
+        ensure!(is_right, "request {id} through {address} got {answer:?}");
     }
-    eprintln!("{failed} of {} requests through {address} failed", answers.len());
-    ensure!(failed * 2 < answers.len());
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pipelines_keep_their_order() -> TestResult {
+async fn pipelines_keep_their_order_and_fail_no_request() -> TestResult {
     let (cluster, client) = start(3, 1, "[replication]\nelection_min_ms = 2000\nelection_max_ms = 3000").await?;
     let ends = AtomicBool::new(false);
     let counting = try_join_all(cluster.endpoints().into_iter().map(|address| count_in_order(&client, address, &ends)));
-    let splitting = async { split_to(&client, 4).await.map(|()| ends.store(true, Ordering::Relaxed)) };
+    let splitting = async {
+        split_to(&client, 4).await?;
+        eventually("the leaders are even", async || check_even(&client, &[1, 2, 3]).await).await?;
+        ends.store(true, Ordering::Relaxed);
+        Ok(())
+    };
     tokio::try_join!(counting, splitting)?;
     Ok(())
 }
@@ -231,7 +223,9 @@ async fn a_large_shard_and_a_busy_one_split_by_themselves_but_not_for_one_hash_t
     for key in keys_in(1).take(40).flat_map(|key| [format!("{{{tag}}}{key}"), key]) {
         client.put(key, Vec::from_iter(std::iter::repeat_with(rand::random::<u8>).take(32 << 10))).await?;
     }
-    client.upload_library("work", "function spin() local n = 0 for i = 1, 100000 do n += i end return n end").await?;
+    client
+        .upload_library("work", "function spin() local t = os.clock() while os.clock() - t < 0.005 do end return 0 end")
+        .await?;
     set(&client, "split_mib", 1).await?;
     set(&client, "split_busy_percent", 1).await?;
     let mut busy = keys_in(2);
@@ -270,11 +264,57 @@ async fn the_command_refuses_waits_and_cancels() -> TestResult {
         Ok(())
     })
     .await?;
+    eventually("the status shows the waiting split", async || {
+        ensure!(cirrus.succeeds(&["status"]).await?.contains("waits: node 3 is down"));
+        Ok(())
+    })
+    .await?;
     assert!(cirrus.succeeds(&["cluster", "split", "--cancel"]).await?.contains("has 2 data shards"));
     // A node that has lost its disk gets the new shard as well.
     cluster.wipe(3)?;
     cluster.start_again(3)?;
     cluster.wait_ready().await?;
     assert_eq!(cluster.identical_replicas(vec![]).await?.len(), 3);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_split_breaks_a_schedule_only_with_consent_and_the_status_names_it() -> TestResult {
+    let (cluster, client) = start(1, 2, "").await?;
+    let cirrus = cluster.command_line();
+    let key_in = |quarter| {
+        (0..1000)
+            .map(|nth| format!("k{nth}"))
+            .find(|key| SlotRange::at_founding(quarter, 4).has_key(key.as_bytes()))
+            .context("a key")
+    };
+    client.upload_library("work", "function run() return 1 end").await?;
+    let schedule = ScheduleProcedureRequest {
+        name: "nightly".into(),
+        procedure: "work.run".into(),
+        key: key_in(1)?.into(),
+        more_keys: vec![key_in(2)?.into()],
+        every_ms: 60_000,
+        ..Default::default()
+    };
+    for arguments in [&["pause"][..], &["split", "1", "--no-wait"], &["plan"]] {
+        cirrus.succeeds(&[&["cluster"], arguments].concat()).await?;
+    }
+    let refusal = client.schedule_procedure(schedule.clone()).await.err().context("accepted")?;
+    assert!(refusal.to_string().contains("after the planned splits"), "{refusal}");
+    cirrus.succeeds(&["cluster", "split", "--cancel"]).await?;
+    cirrus.succeeds(&["cluster", "resume"]).await?;
+
+    client.schedule_procedure(schedule).await?;
+    assert!(
+        cirrus
+            .fails(&["cluster", "split", "--to", "4"])
+            .await?
+            .contains("would separate the keys of the schedule nightly")
+    );
+    cirrus.succeeds(&["cluster", "split", "2"]).await?;
+    assert!(!cirrus.succeeds(&["status"]).await?.contains("nightly"));
+    cirrus.succeeds(&["cluster", "split", "1", "--accept-cross-shard"]).await?;
+    assert!(cirrus.succeeds(&["status"]).await?.contains("has separated the keys of the schedule nightly"));
     Ok(())
 }

@@ -171,6 +171,8 @@ fn failure_of(address: &str, status: &Status) -> Failure {
         return match failure.reason {
             // A node of another cluster uses that address now. It refused the request, so a retry is safe.
             Reason::WrongCluster => Failure { reason: Reason::NoLeader, ..failure },
+            // It is not the client's node that stops, so the request can wait there for the next leader.
+            Reason::ShuttingDown => Failure::new(Reason::NoLeader, format!("the node at {address} is stopping")),
             _ => failure,
         };
     }
@@ -180,4 +182,15 @@ fn failure_of(address: &str, status: &Status) -> Failure {
     }
     let (code, message) = (status.code(), status.message());
     Failure::new(Reason::OutcomeUnknown, format!("the node at {address} broke off: {code:?}: {message}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_that_a_stopping_leader_refuses_waits_for_the_next_one() {
+        let refusal = Failure::new(Reason::ShuttingDown, "the node is stopping").into();
+        assert_eq!(failure_of("b:7100", &refusal).reason, Reason::NoLeader);
+    }
 }

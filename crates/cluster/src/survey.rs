@@ -1,6 +1,7 @@
 //! Asks all nodes for their status, and combines the answers.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_evaluator::catalog::CATALOG_SHARD;
@@ -9,7 +10,7 @@ use cirrus_replication::DiskHealth;
 use futures::future::join_all;
 
 use crate::node::ClusterNode;
-use crate::planning::{NodeFacts, Observed, ShardFacts};
+use crate::planning::{NodeFacts, Observed, ShardFacts, SpreadSchedule};
 
 /// How long to wait for a node. A client's attempt takes up to two seconds, and must have time left to act on the answers.
 const ANSWER_BOUND: Duration = Duration::from_millis(800);
@@ -33,6 +34,12 @@ impl ClusterNode {
         let others = join_all(asked).await.into_iter().flatten().collect();
         let first_shard_count = self.membership.get().map_or(0, |membership| membership.first_shard_count);
         Survey { own: self.detailed_status(), first_shard_count, others }
+    }
+
+    /// Returns the facts for planning: those of a survey, and the schedules in this node's catalog.
+    pub(crate) fn observe(&self, survey: &Survey) -> Observed {
+        let schedules = self.layout.read().schedules.clone();
+        survey.observed(schedules)
     }
 }
 
@@ -101,7 +108,7 @@ impl Survey {
     }
 
     /// Returns the facts for planning. Nodes that do not work count as having just fallen silent.
-    pub(crate) fn observed(&self) -> Observed {
+    fn observed(&self, schedules: Arc<[SpreadSchedule]>) -> Observed {
         let node = |node_id: u64| {
             let works = self.answers().filter_map(|answer| answer.node(node_id)).any(works);
             let own = self.answer_of(node_id).and_then(|answer| answer.node(node_id));
@@ -145,6 +152,7 @@ impl Survey {
                 .collect(),
         };
         Observed {
+            schedules,
             first_shard_count: self.first_shard_count,
             nodes: self.own.nodes.iter().map(|known| (known.node_id, node(known.node_id))).collect(),
             shards: self.own.shards.iter().map(|own| (own.shard_id, self.led(own.shard_id).map(shard))).collect(),

@@ -63,3 +63,6 @@ pub const LEADER_METADATA: &str = "cirrus-leader";
 /// Metadata key of a request. Its value is the id of the cluster for which the request is meant. Nodes of any other cluster refuse the
 /// request.
 pub const CLUSTER_METADATA: &str = "cirrus-cluster";
+
+/// Metadata key of a refusal. Its value is the number of shards that a current shard map has at least.
+pub const SHARD_COUNT_METADATA: &str = "shard_count";

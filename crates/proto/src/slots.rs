@@ -5,9 +5,7 @@ use std::fmt;
 use crate::internal::v1::OwnSlots;
 use crate::routing::{SLOT_COUNT, key_of_user, slot, slots_of_shard};
 use crate::v1::SlotRange;
-use crate::{Failure, Reason};
-
-const SHARD_COUNT: &str = "shard_count";
+use crate::{Failure, Reason, SHARD_COUNT_METADATA};
 
 impl SlotRange {
     /// All slots.
@@ -68,13 +66,13 @@ impl OwnSlots {
             return Ok(());
         }
         let text = format!("the shard was split, and has only slots {} now; nothing happened", self.range());
-        Err(Failure::new(Reason::NoLeader, text).with(SHARD_COUNT, self.shard_count))
+        Err(Failure::new(Reason::NoLeader, text).with(SHARD_COUNT_METADATA, self.shard_count))
     }
 }
 
 impl Failure {
     /// If a shard refused a request because it was split, returns the number of shards that a current shard map has at least.
     pub fn shard_count_after_split(&self) -> Option<u32> {
-        self.metadata.get(SHARD_COUNT).filter(|_| self.reason == Reason::NoLeader)?.parse().ok()
+        self.metadata.get(SHARD_COUNT_METADATA).filter(|_| self.reason == Reason::NoLeader)?.parse().ok()
     }
 }

@@ -13,6 +13,10 @@ use crate::config::{LogFormat, LogSection};
 use crate::serve::ServeError;
 use crate::traces::Traces;
 
+/// These modules log an error for every message that reaches a stopped group, which is normal while a node stops. If a group has failed,
+/// its supervisor logs the reason.
+const MUTED: &str = "openraft::raft::raft_inner=off,openraft::raft::stream_append=off";
+
 /// Where the log goes: to the open file, or else to standard error.
 struct Destination(Mutex<Option<File>>);
 
@@ -55,7 +59,7 @@ pub(crate) fn initialise(
         LogFormat::Text => lines.boxed(),
         LogFormat::Json => lines.json().boxed(),
     };
-    let mut layers = vec![lines.with_filter(EnvFilter::try_new(&section.filter)?).boxed()];
+    let mut layers = vec![lines.with_filter(EnvFilter::try_new(format!("{MUTED},{}", section.filter))?).boxed()];
     layers.extend(traces.map(|traces| traces.layer().boxed()));
     let installed = tracing_subscriber::registry().with(layers).try_init();
     if installed.is_err() {

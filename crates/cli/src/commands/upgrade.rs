@@ -97,7 +97,10 @@ impl Nodes {
                 Some(answer) if !answer.not_ready.is_empty() => format!("is not ready: {}", answer.not_ready),
                 Some(_) if node.disk_low => "has a disk that is nearly full".to_owned(),
                 Some(answer) if self.lags(answer) => "is still catching up".to_owned(),
-                Some(_) => continue,
+                Some(answer) => match self.unreached_by(answer) {
+                    Some(other_id) => format!("does not reach node {other_id}"),
+                    None => continue,
+                },
             };
             problems.push(format!("node {} {problem}", node.node_id));
         }
@@ -109,6 +112,12 @@ impl Nodes {
             ));
         }
         problems
+    }
+
+    /// Returns a running node to which the answering one has no link. Without a third node, these two could not form a majority.
+    fn unreached_by(&self, answer: &StatusResponse) -> Option<u64> {
+        let mut running = self.answers().map(|other| other.answering_node_id);
+        running.find(|id| answer.node(*id).is_some_and(|node| !node.reachable && node.state() != NodeState::Drained))
     }
 
     fn lags(&self, answer: &StatusResponse) -> bool {
@@ -173,5 +182,24 @@ impl Nodes {
             })
         });
         json!({ "feature_level": self.feature_level(), "next_step": self.next_step(), "nodes": nodes.collect::<Value>() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// If node 1 leads all shards, as it may during a rolling restart, the others are ready without a link between them.
+    #[test]
+    fn no_restart_is_allowed_while_two_nodes_do_not_reach_each_other() {
+        let node = |from, node_id| NodeStatus { node_id, reachable: (from, node_id) != (2, 3), ..Default::default() };
+        let answer = |from| StatusResponse {
+            answering_node_id: from,
+            feature_level: feature_level::MAX,
+            nodes: (1..=3).map(|id| node(from, id)).collect(),
+            ..Default::default()
+        };
+        let nodes = Nodes((1..=3).map(|id| (node(1, id), Some(answer(id)))).collect());
+        assert_eq!(nodes.problems(), ["node 2 does not reach node 3"]);
     }
 }

@@ -23,12 +23,7 @@ impl Draft {
             obstacles.push("moves are paused: `cirrus cluster resume`".to_owned());
         }
         obstacles.extend(self.leaderless());
-        if let Some(next) = self.layout.planned_splits.first().filter(|next| !next.running) {
-            obstacles.extend(
-                self.split_obstacle(next.shard_id)
-                    .map(|why| format!("the split of shard {} waits: {why}", next.shard_id)),
-            );
-        }
+        obstacles.extend(self.waiting_split());
         obstacles
             .extend(self.layout.nodes.keys().filter(|id| !self.is_active(**id)).filter_map(|id| end.stranded_on(*id)));
         let is_cut_off =

@@ -7,12 +7,14 @@ mod departures;
 mod forecast;
 mod leaders;
 mod moves;
+mod schedules;
 mod splits;
 pub(crate) mod steps;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_evaluator::catalog::CATALOG_SHARD;
@@ -21,6 +23,7 @@ use cirrus_proto::settings::{MOVES_MAX, REPLACE_AFTER_SECONDS};
 use cirrus_proto::v1::{Move, NodeState, SlotRange};
 
 pub(crate) use self::departures::Departure;
+pub(crate) use self::schedules::SpreadSchedule;
 pub(crate) use self::splits::SPLIT_REASON_BYTES_MAX;
 
 /// Maximum number of the catalog's voters.
@@ -63,6 +66,7 @@ pub(crate) struct Observed {
     pub(crate) nodes: BTreeMap<u64, NodeFacts>,
     /// `None` for a shard whose leader did not report.
     pub(crate) shards: BTreeMap<u32, Option<ShardFacts>>,
+    pub(crate) schedules: Arc<[SpreadSchedule]>,
 }
 
 #[derive(Clone, Debug)]

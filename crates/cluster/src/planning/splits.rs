@@ -2,14 +2,15 @@
 
 use std::cmp::Reverse;
 
-use cirrus_proto::v1::{Split, SplitShardsRequest};
+use cirrus_proto::v1::{SlotRange, Split, SplitShardsRequest};
 use cirrus_proto::{Failure, Reason, SHARDS_MAX, counted};
 
-use super::Draft;
+use super::{Draft, ShardFacts};
 
 /// Maximum number of entries that a voter may lack when a split begins. One that is further behind might need copies of both shards.
 const LAG_MAX: u64 = 1000;
 pub(crate) const SPLIT_REASON_BYTES_MAX: usize = 64;
+const SCHEDULE_REMEDY: &str = "delete it, and create it with keys that have a common hash tag";
 
 impl Draft {
     /// Adds the splits that an operator asks for, unless they are planned or complete.
@@ -43,12 +44,13 @@ impl Draft {
             });
         }
         if before == 1 && shard_id <= 1 && !request.accept_cross_shard {
-            return refused(
-                "the cluster has one shard, so batches and procedures may use any keys together. After a split, they would fail \
-                 with CROSS_SHARD unless their keys have a common hash tag, and a scan in a procedure would see only \
-                 one shard. If that is fine, use --accept-cross-shard"
-                    .to_owned(),
-            );
+            let also =
+                self.harm_to_schedules(map.slots_of(1)).map(|harm| format!(" Also, {harm}.")).unwrap_or_default();
+            return refused(format!(
+                "the cluster has one shard, so batches, procedures and schedules may use any keys together. After a split, they would \
+                 fail with CROSS_SHARD unless their keys have a common hash tag, and a scan in a procedure would see only \
+                 one shard.{also} If that is fine, use --accept-cross-shard"
+            ));
         }
         while map.shard_count() < wanted {
             let bytes = |id| self.facts(id).map_or(0, |facts| facts.bytes >> 20);
@@ -56,7 +58,11 @@ impl Draft {
             let widest = map
                 .shards()
                 .max_by_key(|(id, slots)| ((slots.last - slots.first).checked_ilog2(), bytes(*id), Reverse(*id)));
-            let split = map.split(widest.filter(|_| shard_id == 0).map_or(shard_id, |(id, _)| id))?;
+            let chosen = widest.filter(|_| shard_id == 0).map_or(shard_id, |(id, _)| id);
+            if let Some(harm) = self.harm_to_schedules(map.slots_of(chosen)).filter(|_| !request.accept_cross_shard) {
+                return refused(format!("shard {chosen}: {harm}, or use --accept-cross-shard"));
+            }
+            let split = map.split(chosen)?;
             self.layout.planned_splits.push(Split { reason: "an operator asked for it".to_owned(), ..split });
         }
         self.events.push(format!("an operator asked for {}", counted((wanted - before) as usize, "split")));
@@ -100,11 +106,49 @@ impl Draft {
         }
     }
 
+    /// Describes the splits that cannot begin, and the schedules that earlier splits have broken.
+    pub(crate) fn split_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::from_iter(self.waiting_split());
+        warnings.extend(self.overgrown().filter_map(|(shard_id, facts)| {
+            let obstacle = self.automatic_split_obstacle(shard_id, facts)?;
+            Some(format!("shard {shard_id} should be split, since {}, but {obstacle}", facts.split_reason))
+        }));
+        // The catalog stores no layout without a valid map.
+        if let Ok(map) = self.layout.shard_map(self.observed.first_shard_count, 0) {
+            warnings.extend(self.observed.schedules.iter().filter(|schedule| !schedule.works_with(&map)).map(
+                |schedule| {
+                    format!("a split has separated the keys of the schedule {}: {SCHEDULE_REMEDY}", schedule.name)
+                },
+            ));
+        }
+        warnings
+    }
+
+    /// Describes what the next planned split waits for.
+    pub(super) fn waiting_split(&self) -> Option<String> {
+        let shard_id = self.layout.planned_splits.first().filter(|next| !next.running)?.shard_id;
+        Some(format!("the split of shard {shard_id} waits: {}", self.split_obstacle(shard_id)?))
+    }
+
+    /// Returns the shards whose leaders ask for a split.
+    fn overgrown(&self) -> impl Iterator<Item = (u32, &ShardFacts)> {
+        let reported = self.observed.shards.iter().filter_map(|(id, facts)| Some((*id, facts.as_ref()?)));
+        reported.filter(|(_, facts)| !facts.split_reason.is_empty())
+    }
+
+    fn harm_to_schedules(&self, slots: Option<SlotRange>) -> Option<String> {
+        let slots = slots?;
+        let name = &self.observed.schedules.iter().find(|schedule| schedule.breaks_if_split(slots))?.name;
+        Some(format!("a split would separate the keys of the schedule {name}: {SCHEDULE_REMEDY}"))
+    }
+
+    fn automatic_split_obstacle(&self, shard_id: u32, facts: &ShardFacts) -> Option<String> {
+        self.harm_to_schedules(facts.slots).or_else(|| self.split_obstacle(shard_id))
+    }
+
     /// Returns a split that a shard's leader asks for, and that can begin now.
     fn due_split(&self) -> Option<Split> {
-        let reported = self.observed.shards.iter().filter_map(|(id, facts)| Some((*id, facts.as_ref()?)));
-        let mut due =
-            reported.filter(|(id, facts)| !facts.split_reason.is_empty() && self.split_obstacle(*id).is_none());
+        let mut due = self.overgrown().filter(|(id, facts)| self.automatic_split_obstacle(*id, facts).is_none());
         due.find_map(|(shard_id, facts)| {
             let mut map = self.layout.shard_map(self.observed.first_shard_count, 0).ok()?;
             // The report may be older than the shard's last split. And at the limit, shards just keep growing.
@@ -115,7 +159,7 @@ impl Draft {
     }
 
     /// Returns why a shard should not be split now.
-    pub(super) fn split_obstacle(&self, shard_id: u32) -> Option<String> {
+    fn split_obstacle(&self, shard_id: u32) -> Option<String> {
         let (Some(wanted), Some(facts)) = (self.layout.shards.get(&shard_id), self.facts(shard_id)) else {
             return Some("it has no leader".to_owned());
         };

@@ -1,5 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
+use cirrus_proto::v1::Schedule;
+
 use super::*;
 
 /// Returns a cluster with a node in each of the zones, whose shards are all on node 1.
@@ -9,6 +11,7 @@ fn cluster(zones: &[&str], shards: u32) -> Draft {
         first_shard_count: shards,
         nodes: (1..).zip(zones.iter().map(|zone| NodeFacts::fresh(zone))).collect(),
         shards: (0..=shards).map(|id| (id, Some(facts.clone()))).collect(),
+        schedules: Arc::default(),
     };
     Draft::new(StoredLayout::default(), observed)
 }
@@ -182,4 +185,23 @@ fn a_split_waits_until_its_nodes_are_ready_and_then_cannot_be_cancelled() {
     }
     draft.cancel_splits();
     assert_eq!(draft.layout.planned_splits.len(), 1);
+}
+
+#[test]
+fn a_shard_does_not_split_by_itself_if_that_would_break_a_schedule() {
+    let mut draft = settled(cluster(&[""], 1));
+    let facts = draft.observed.shards.get_mut(&1).unwrap().as_mut().unwrap();
+    (facts.slots, facts.split_reason) = (Some(SlotRange::ALL), "it is large".to_owned());
+    for (other_key, is_broken) in [("bar", true), ("{foo}bar", false)] {
+        let schedule = Schedule {
+            name: "nightly".into(),
+            key: "foo".into(),
+            more_keys: vec![other_key.into()],
+            ..Default::default()
+        };
+        draft.observed.schedules = Arc::from_iter(SpreadSchedule::of(schedule));
+        draft.advance();
+        assert_eq!(draft.layout.running_split().is_none(), is_broken);
+        assert_eq!(draft.split_warnings().concat().contains("schedule nightly"), is_broken);
+    }
 }

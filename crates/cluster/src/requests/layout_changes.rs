@@ -136,7 +136,7 @@ impl ClusterNode {
                 return Err(Failure::new(Reason::ChangeRefused, text));
             }
             let before = self.layout();
-            let (mut draft, change) = (Draft::new((*before).clone(), survey.observed()), change.clone());
+            let (mut draft, change) = (Draft::new((*before).clone(), self.observe(&survey)), change.clone());
             // A forecast for many shards takes too long for the runtime's thread, so it gets another one.
             let turn = self.forecasting.clone().lock_owned().await;
             let changing = threads::spawn_blocking(move || {

@@ -21,6 +21,7 @@ use cirrus_proto::{Failure, Reason};
 use tokio::time::Instant;
 
 use super::unexpected;
+use crate::command_shard::shard_of_command;
 use crate::node::ClusterNode;
 
 /// How long to wait for each shard when schedules are listed.
@@ -33,13 +34,18 @@ impl ClusterNode {
     /// Creates a schedule, or returns an identical existing one.
     ///
     /// # Errors
-    /// INVALID_FIELD, LIBRARY_NOT_FOUND, FUNCTION_NOT_FOUND, SCHEDULE_EXISTS, SCHEDULES_FULL, and those of
+    /// CROSS_SHARD, INVALID_FIELD, LIBRARY_NOT_FOUND, FUNCTION_NOT_FOUND, SCHEDULE_EXISTS, SCHEDULES_FULL, and those of
     /// [`ClusterNode::command`].
     pub async fn schedule_procedure(
         &self,
         request: ScheduleProcedureRequest,
         deadline: Instant,
     ) -> Result<ScheduleProcedureResponse, Failure> {
+        // The keys must stay together in the splits that are already planned.
+        let planned = self.layout().shard_map(self.member_of()?.first_shard_count, usize::MAX)?;
+        shard_of_command(&Command { kind: Some(Kind::Call(schedules::call(&request))) }, &planned).map_err(
+            |failure| Failure { message: format!("after the planned splits, {}", failure.message), ..failure },
+        )?;
         match self.change_catalog(Kind::ScheduleProcedure(request), deadline).await?.reply.kind {
             Some(reply::Kind::ScheduleProcedure(response)) => Ok(response),
             other => Err(unexpected(other)),

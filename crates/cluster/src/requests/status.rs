@@ -10,6 +10,7 @@ use nix::time::{ClockId, clock_gettime};
 
 use super::warnings::warnings;
 use crate::node::ClusterNode;
+use crate::planning::Draft;
 
 impl ClusterNode {
     /// Checks that this node may report on the cluster.
@@ -88,8 +89,10 @@ impl ClusterNode {
             StatusScope::Unspecified => self.status(),
             StatusScope::Node => self.detailed_status(),
             StatusScope::Cluster => {
-                let status = self.survey().await.merged();
-                StatusResponse { warnings: warnings(&status, &self.layout()), ..status }
+                let (survey, layout) = (self.survey().await, self.layout());
+                let status = survey.merged();
+                let of_splits = Draft::new((*layout).clone(), self.observe(&survey)).split_warnings();
+                StatusResponse { warnings: [warnings(&status, &layout), of_splits].concat(), ..status }
             }
         }
     }

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::identity;
 use crate::node::ClusterNode;
+use crate::planning::SpreadSchedule;
 
 /// How often to check whether the catalog's replica was started or replaced. New entries are noticed at once.
 const TICK: Duration = Duration::from_millis(200);
@@ -23,6 +24,8 @@ pub(crate) struct KnownLayout {
     pub(crate) layout: Arc<StoredLayout>,
     /// The last entry that the catalog had applied then.
     pub(crate) read_at: u64,
+    /// The schedules that splits must take into account.
+    pub(crate) schedules: Arc<[SpreadSchedule]>,
 }
 
 impl ClusterNode {
@@ -68,6 +71,7 @@ pub(crate) async fn learn(node: &ClusterNode) -> Result<(), Failure> {
     if level > node.replication.feature_level() {
         raise_feature_level(node, level).await?;
     }
+    let schedules = catalog::schedules(&catalog.view())?.into_iter().filter_map(SpreadSchedule::of).collect();
     // The map comes first, so that it is never older than the layout.
     node.notice_splits(&layout);
     let mut known = node.layout.write();
@@ -76,7 +80,7 @@ pub(crate) async fn learn(node: &ClusterNode) -> Result<(), Failure> {
         node.limits.set(layout.limits(node.config.limits));
         node.replication.set_transfer_rate(layout.setting(&TRANSFER_MIB_PER_SECOND) << 20);
         layout.removed_node_ids.iter().for_each(|node_id| node.replication.exclude_node(*node_id));
-        *known = KnownLayout { layout: Arc::new(layout), read_at };
+        *known = KnownLayout { layout: Arc::new(layout), read_at, schedules };
     }
     Ok(())
 }

@@ -69,7 +69,7 @@ async fn plan(node: &ClusterNode, silent_since: &mut BTreeMap<u64, Instant>) -> 
     if level < feature_level::LAYOUT {
         return Ok(false);
     }
-    let mut observed = survey.observed();
+    let mut observed = node.observe(&survey);
     silent_since.retain(|id, _| observed.nodes.get(id).is_some_and(|facts| facts.silent_for.is_some()));
     for (node_id, facts) in &mut observed.nodes {
         facts.silent_for =

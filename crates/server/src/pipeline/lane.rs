@@ -9,9 +9,16 @@
 //!
 //! If another node leads the shard, the lane switches to that node once no request is running here. From then on, that node preserves the
 //! order. If no node leads, or that node refuses a request, the lane pauses, and then begins again here.
+//!
+//! A node that has only just become the leader may refuse one request and accept the next, which would overtake the first. So a new leader,
+//! whether this node or another, gets a single request until it has accepted one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+
+use super::answered::Answered;
+
+const ANY_SLOT: u32 = 0;
 
 /// How a request accesses the shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +51,10 @@ pub(super) enum Step<T> {
 pub(super) struct Lane<T> {
     /// The address of the shard's leader; `None` if that is this node.
     leader: Option<Arc<str>>,
+    /// The node that accepted the last relayed request.
+    accepting: Option<Arc<str>>,
+    /// Whether this node accepted the last request that it was given.
+    is_accepting_here: bool,
     reads: usize,
     commands: usize,
     /// The number of requests that another node has not answered yet.
@@ -54,24 +65,22 @@ pub(super) struct Lane<T> {
     /// Requests that were refused because this node does not lead the shard. They are sent again before all others, in their original
     /// order.
     refused: Vec<(u64, Access, T)>,
-    /// The number of the last request that was answered.
-    answered: Option<u64>,
-    /// The same among the requests whose keys a split may have given to another shard.
-    passed: Option<u64>,
+    answered: Answered,
 }
 
 impl<T> Default for Lane<T> {
     fn default() -> Self {
         Lane {
             leader: None,
+            accepting: None,
+            is_accepting_here: false,
             reads: 0,
             commands: 0,
             relayed: 0,
             waiting: VecDeque::new(),
             paused: false,
             refused: Vec::new(),
-            answered: None,
-            passed: None,
+            answered: Answered::default(),
         }
     }
 }
@@ -92,7 +101,7 @@ impl<T> Lane<T> {
             if !idle || self.relayed > 0 {
                 return None;
             }
-            if let Some(overtaken) = self.refused.iter().position(|(number, ..)| Some(*number) < self.answered) {
+            if let Some(overtaken) = self.refused.iter().position(|(number, ..)| self.is_overtaken(*number, ANY_SLOT)) {
                 return Some(Step::Overtaken(self.refused.swap_remove(overtaken).2));
             }
             self.refused.sort_by_key(|(number, ..)| *number);
@@ -102,8 +111,9 @@ impl<T> Lane<T> {
         }
         let (access, _) = self.waiting.front()?;
         let place = match (&self.leader, access) {
-            (Some(_), _) if idle => None,
+            (Some(_), _) if idle && (self.relayed == 0 || self.accepting == self.leader) => None,
             (Some(_), _) => return None,
+            (None, _) if !idle && !self.is_accepting_here => return None,
             (None, Access::Read) if self.commands == 0 => Some(Place::Beside),
             (None, Access::Write) if self.reads > 0 => return None,
             (None, _) => Some(Place::Executor),
@@ -121,9 +131,10 @@ impl<T> Lane<T> {
     }
 
     /// Records that a request that ran here has been answered.
-    pub(super) fn answered(&mut self, place: Place, number: u64) {
-        self.leave(place);
-        self.answered = self.answered.max(Some(number));
+    pub(super) fn answered(&mut self, place: Place, number: u64, slot: u32) {
+        self.leave(place, true);
+        self.accepting = None;
+        self.answered.record(slot, number);
     }
 
     /// Handles a request that this node refused without effect. The request will be sent to the node at `leader`. If there is no leader,
@@ -137,8 +148,8 @@ impl<T> Lane<T> {
         request: T,
         leader: Option<Arc<str>>,
     ) -> Result<(), T> {
-        self.leave(place);
-        if self.answered > Some(number) {
+        self.leave(place, false);
+        if self.is_overtaken(number, ANY_SLOT) {
             return Err(request);
         }
         self.paused = leader.is_none();
@@ -149,8 +160,9 @@ impl<T> Lane<T> {
 
     /// Records that a relayed request has been answered. Forgets the leader once the lane has run empty, since the leader may be another by
     /// the next request. That request goes to this node, which knows the current leader.
-    pub(super) fn relay_answered(&mut self, number: u64) {
-        self.answered = self.answered.max(Some(number));
+    pub(super) fn relay_answered(&mut self, number: u64, slot: u32) {
+        self.accepting.clone_from(&self.leader);
+        self.answered.record(slot, number);
         self.leave_relay();
     }
 
@@ -164,25 +176,21 @@ impl<T> Lane<T> {
     /// Handles a relayed request that the other node refused without effect. The lane pauses.
     pub(super) fn relay_refused(&mut self, number: u64, access: Access, request: T) {
         self.relayed -= 1;
-        (self.leader, self.paused) = (None, true);
+        (self.leader, self.accepting, self.paused) = (None, None, true);
         self.refused.push((number, access, request));
     }
 
-    /// Takes out a request that belongs to another lane now. It had no effect here, at `place`, or else on another node.
+    /// Takes out a request that this lane will not send again. It had no effect here, at `place`, or else on another node.
     pub(super) fn withdraw(&mut self, place: Option<Place>) {
         match place {
-            Some(place) => self.leave(place),
+            Some(place) => self.leave(place, false),
             None => self.leave_relay(),
         }
     }
 
-    pub(super) fn pass(&mut self, number: u64) {
-        self.passed = self.passed.max(Some(number));
-    }
-
-    /// Whether a withdrawn request has been overtaken.
-    pub(super) fn has_passed(&self, number: u64) -> bool {
-        self.passed > Some(number)
+    /// Whether a later request has been answered for `first_slot` or a higher one.
+    pub(super) fn is_overtaken(&self, number: u64, first_slot: u32) -> bool {
+        self.answered.overtakes(number, first_slot)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -194,7 +202,8 @@ impl<T> Lane<T> {
         self.paused = false;
     }
 
-    fn leave(&mut self, place: Place) {
+    fn leave(&mut self, place: Place, was_accepted: bool) {
+        self.is_accepting_here = was_accepted;
         match place {
             Place::Beside => self.reads -= 1,
             Place::Executor => self.commands -= 1,
@@ -207,7 +216,7 @@ mod tests {
     use super::*;
 
     fn lane(requests: &[(Access, u64)]) -> Lane<u64> {
-        let mut lane = Lane::default();
+        let mut lane = Lane { accepting: Some("b".into()), is_accepting_here: true, ..Lane::default() };
         for (access, number) in requests {
             lane.arrive(*access, *number);
         }
@@ -244,7 +253,7 @@ mod tests {
     fn a_write_after_a_read_waits_for_it_and_holds_what_follows() {
         let mut lane = lane(&[(Read, 1), (Write, 2), (Read, 3)]);
         assert_eq!(steps(&mut lane), [Run(Beside, 1)]);
-        lane.answered(Beside, 1);
+        lane.answered(Beside, 1, 0);
         assert_eq!(steps(&mut lane), [Run(Executor, 2), Run(Executor, 3)]);
     }
 
@@ -265,7 +274,7 @@ mod tests {
     fn a_refused_request_is_not_sent_after_a_later_one_took_effect() {
         let mut lane = lane(&[(Write, 1), (Write, 2)]);
         assert_eq!(steps(&mut lane).len(), 2);
-        lane.answered(Executor, 2);
+        lane.answered(Executor, 2, 0);
         assert_eq!(lane.refused(Executor, 1, Write, 1, Some("b".into())), Err(1));
     }
 
@@ -278,7 +287,9 @@ mod tests {
         lane.arrive(Write, 3);
         assert_eq!(steps(&mut lane), []);
         lane.resume();
-        assert_eq!(steps(&mut lane), [Run(Executor, 1), Run(Executor, 2), Run(Executor, 3)]);
+        assert_eq!(steps(&mut lane), [Run(Executor, 1)], "this node may become the leader between two requests");
+        lane.answered(Executor, 1, 0);
+        assert_eq!(steps(&mut lane), [Run(Executor, 2), Run(Executor, 3)]);
     }
 
     /// Returns a lane that has relayed the writes 1 and 2.
@@ -294,8 +305,8 @@ mod tests {
     #[test]
     fn a_leader_is_forgotten_once_the_lane_runs_empty() {
         let mut lane = relaying();
-        lane.relay_answered(1);
-        lane.relay_answered(2);
+        lane.relay_answered(1, 0);
+        lane.relay_answered(2, 0);
         lane.arrive(Write, 3);
         assert_eq!(steps(&mut lane), [Run(Executor, 3)]);
     }
@@ -309,12 +320,14 @@ mod tests {
             lane.resume();
             assert_eq!(steps(&mut lane), [], "2 is under way");
             if is_overtaken {
-                lane.relay_answered(2);
+                lane.relay_answered(2, 0);
                 assert_eq!(steps(&mut lane), [Step::Overtaken(1), Run(Executor, 3)]);
             } else {
                 lane.relay_refused(2, Write, 2);
                 lane.resume();
-                assert_eq!(steps(&mut lane), [1, 2, 3].map(|number| Run(Executor, number)));
+                assert_eq!(steps(&mut lane), [Run(Executor, 1)]);
+                lane.answered(Executor, 1, 0);
+                assert_eq!(steps(&mut lane), [Run(Executor, 2), Run(Executor, 3)]);
             }
         }
     }

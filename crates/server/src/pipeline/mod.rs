@@ -3,6 +3,7 @@
 //! [`lane`] decides when a request may be sent without overtaking another one to the same shard, [`stream`] runs requests and collects
 //! their answers, and [`relay`] sends them to the shard's leader if that is another node.
 
+mod answered;
 mod lane;
 mod relay;
 mod stream;
@@ -17,7 +18,7 @@ use cirrus_engine::check_key;
 use cirrus_proto::internal::v1::{Command, query, query_result, reply};
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{GetRequest, PipelineRequest, PipelineResponse};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, ShardMap};
 use cirrus_replication::Submitted;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
@@ -128,6 +129,10 @@ impl Shards for Routes {
 
     fn shard_count(&self) -> u32 {
         self.pipelines.edge.node.shard_count()
+    }
+
+    fn map(&self) -> Option<Arc<ShardMap>> {
+        self.pipelines.edge.node.shard_map().ok()
     }
 
     fn awaits_leader(&self, shard_id: u32) -> bool {

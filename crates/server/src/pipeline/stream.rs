@@ -7,6 +7,7 @@
 //! While answers wait to be sent, or too many requests are running, no request is read. As a result, flow control slows down a client that
 //! does not read its answers.
 
+mod relayed;
 mod splits;
 
 use std::collections::{HashMap, VecDeque};
@@ -17,7 +18,7 @@ use std::time::Duration;
 
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{PipelineRequest, PipelineResponse};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, ShardMap};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt as _};
@@ -26,7 +27,7 @@ use tokio::time::{Instant, Sleep};
 use tonic::{Code, Status};
 
 use super::lane::{Access, Lane, Place, Step};
-use super::relay::{Event, Opening, Relay, failure_of_broken};
+use super::relay::{Opening, Relay};
 use super::translate::{KINDS, Operation, response_of_failure};
 use crate::observation::Rpc;
 
@@ -45,6 +46,8 @@ pub(super) trait Shards: Send + Unpin + 'static {
     fn route(&self, operation: &Operation) -> Result<u32, Failure>;
     /// Returns the number of shards in the map that [`Shards::route`] uses.
     fn shard_count(&self) -> u32;
+    /// Returns that map, once the node has one.
+    fn map(&self) -> Option<Arc<ShardMap>>;
     /// Whether a shard without a leader may soon have one.
     fn awaits_leader(&self, shard_id: u32) -> bool;
     /// Whether there is room for more answers that wait for the client.
@@ -60,6 +63,7 @@ pub(super) struct Pending {
     /// The id that the client has chosen.
     id: u64,
     pub(super) shard_id: u32,
+    last_slot: u32,
     kind: usize,
     size: usize,
     started: Instant,
@@ -114,10 +118,12 @@ pub(super) struct Answering<I, S, R, F> {
     running: FuturesUnordered<F>,
     /// The lanes by shard id. A list is sufficient, since the ids are small and dense.
     lanes: Vec<Lane<(Pending, Operation)>>,
-    /// The number of shards in the map by which the requests in the lanes were routed.
-    shard_count: u32,
-    /// Requests that wait until the lanes are empty, because of a split.
+    /// The map by which the requests in the lanes were routed.
+    map: Option<Arc<ShardMap>>,
+    /// Requests that wait until the lanes of the shards that were split are empty.
     held: Vec<(Pending, Operation)>,
+    /// The number of shards in a newer map that another node has, and until when paused lanes wait for that map.
+    awaited_map: Option<(u32, Instant)>,
     relays: HashMap<Arc<str>, Relay<(Pending, Operation)>>,
     /// The shards whose lanes are paused until `pause` ends.
     paused: Vec<u32>,
@@ -157,8 +163,9 @@ where
     ) -> Self {
         Answering {
             requests,
-            shard_count: shards.shard_count(),
+            map: shards.map(),
             held: Vec::new(),
+            awaited_map: None,
             shards,
             run,
             rpcs,
@@ -222,8 +229,8 @@ where
             }
         };
         let access = operation.access();
-        let (kind, size) = (operation.kind(), operation.size());
-        let pending = Pending { number, id: request.id, shard_id, kind, size, started: now, access };
+        let (last_slot, kind, size) = (operation.last_slot(), operation.kind(), operation.size());
+        let pending = Pending { number, id: request.id, shard_id, last_slot, kind, size, started: now, access };
         self.in_flight += 1;
         self.in_flight_bytes += size;
         self.dispatch(pending, operation);
@@ -246,6 +253,7 @@ where
                     self.hold(None, pending, operation)
                 }
                 Step::Relay(leader, (pending, operation)) => self.relay(leader, pending, operation),
+                Step::Overtaken(request) if self.has_moved(&request.0, &request.1) => self.held.push(request),
                 Step::Overtaken((pending, _)) => self.answer_overtaken(pending),
             }
         }
@@ -254,14 +262,6 @@ where
     fn run(&mut self, place: Option<Place>, pending: Pending, operation: Operation) {
         let deadline = pending.started + self.bounds.deadline;
         self.running.push((self.run)(Job { pending, place, operation, deadline }));
-    }
-
-    fn relay(&mut self, leader: Arc<str>, pending: Pending, operation: Operation) {
-        let shards = &self.shards;
-        let relay =
-            self.relays.entry(leader).or_insert_with_key(|leader| Relay::new(|requests| shards.open(leader, requests)));
-        let request = PipelineRequest { id: 0, request: operation.clone().into_request() };
-        relay.send(pending.number, request, (pending, operation));
     }
 
     fn has_room(&mut self, context: &mut Context<'_>) -> bool {
@@ -297,11 +297,7 @@ where
         };
         let number = pending.number;
         let response = match (result, operation) {
-            (Ok(response), Some(operation)) => {
-                self.note_answer(&pending, &operation);
-                response
-            }
-            (Ok(response), None) => response,
+            (Ok(response), _) => response,
             (Err(Failure { reason: Reason::NoLeader | Reason::NotLeader, .. }), Some(operation))
                 if self.has_moved(&pending, &operation) =>
             {
@@ -320,9 +316,21 @@ where
             }
             (Err(failure), _) => response_of_failure(failure),
         };
-        self.lane(shard_id).answered(place, number);
-        self.answer(pending, response);
+        self.conclude(Some(place), pending, response);
         self.advance(shard_id);
+    }
+
+    /// Takes a request out of its lane, and answers it. It has no `place` if it was relayed.
+    fn conclude(&mut self, place: Option<Place>, pending: Pending, response: Response) {
+        let never_ran = [Reason::CrossShard, Reason::MailboxFull, Reason::DeadlineExceeded];
+        let lane = self.lane(pending.shard_id);
+        match place {
+            // Such a request overtakes no other.
+            _ if is_refusal(&response) || has_reason(&response, &never_ran) => lane.withdraw(place),
+            Some(place) => lane.answered(place, pending.number, pending.last_slot),
+            None => lane.relay_answered(pending.number, pending.last_slot),
+        }
+        self.answer(pending, response);
     }
 
     /// Whether a request that failed here may succeed on the shard's leader, either now or after an election.
@@ -353,69 +361,18 @@ where
         }
         self.pause = None;
         for shard_id in std::mem::take(&mut self.paused) {
+            if self.awaits_map() {
+                self.pause(shard_id);
+                continue;
+            }
             self.lane(shard_id).resume();
             self.advance(shard_id);
         }
         true
     }
 
-    /// Collects answers from other nodes. Returns whether there were any.
-    fn collect_relayed(&mut self, context: &mut Context<'_>) -> bool {
-        if self.relays.is_empty() {
-            return false;
-        }
-        let mut events = Vec::new();
-        let mut bytes = 0;
-        self.relays.retain(|_, relay| {
-            loop {
-                if bytes >= READY_BYTES_MAX {
-                    return true;
-                }
-                match relay.poll(context) {
-                    Poll::Pending => return true,
-                    Poll::Ready(event) => {
-                        let broken = matches!(event, Event::Broken(..));
-                        bytes += if let Event::Answered(_, response) = &event { value_bytes(response) } else { 0 };
-                        events.push(event);
-                        if broken {
-                            return false;
-                        }
-                    }
-                }
-            }
-        });
-        let progress = !events.is_empty();
-        for event in events {
-            match event {
-                Event::Answered(request, response) => self.settle_relayed(request, response),
-                Event::Broken(unanswered, status) => {
-                    for request in unanswered {
-                        let failure = failure_of_broken(&status, request.0.access == Some(Access::Read));
-                        self.settle_relayed(request, response_of_failure(failure));
-                    }
-                }
-            }
-        }
-        progress
-    }
-
-    fn settle_relayed(&mut self, (pending, operation): (Pending, Operation), response: Response) {
-        let (shard_id, number) = (pending.shard_id, pending.number);
-        if is_refusal(&response) && self.has_moved(&pending, &operation) {
-            self.hold(None, pending, operation);
-            return self.advance(shard_id);
-        }
-        if let Some(access) = pending.access.filter(|_| is_refusal(&response) && self.may_wait(&pending)) {
-            self.lane(shard_id).relay_refused(number, access, (pending, operation));
-            return self.pause(shard_id);
-        }
-        self.note_answer(&pending, &operation);
-        self.lane(shard_id).relay_answered(number);
-        self.answer(pending, response);
-        self.advance(shard_id);
-    }
-
-    fn answer(&mut self, pending: Pending, response: Response) {
+    fn answer(&mut self, pending: Pending, mut response: Response) {
+        self.add_shard_count(&mut response);
         let code = match &response {
             Response::Failure(failure) => Code::from_i32(failure.code),
             _ => Code::Ok,
@@ -478,6 +435,9 @@ fn leader_of(failure: &Failure) -> Option<Arc<str>> {
 }
 
 fn is_refusal(response: &Response) -> bool {
-    let refusals = [Reason::NotLeader, Reason::NoLeader, Reason::ShuttingDown].map(Reason::as_str);
-    matches!(response, Response::Failure(failure) if refusals.contains(&failure.reason.as_str()))
+    has_reason(response, &[Reason::NotLeader, Reason::NoLeader, Reason::ShuttingDown])
+}
+
+fn has_reason(response: &Response, reasons: &[Reason]) -> bool {
+    matches!(response, Response::Failure(failure) if reasons.iter().any(|reason| reason.as_str() == failure.reason))
 }

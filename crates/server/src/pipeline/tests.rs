@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod splits;
+
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -11,7 +13,7 @@ use std::time::Duration;
 use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{GetRequest, GetResponse, PipelineRequest, PipelineResponse, PutRequest, PutResponse};
-use cirrus_proto::{Failure, Reason, routing};
+use cirrus_proto::{Failure, Reason, ShardMap};
 use futures::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -44,10 +46,12 @@ struct World {
     leader_breaks: AtomicBool,
     /// Whether the client does not read its answers.
     is_full: AtomicBool,
-    /// Whether a split has given all keys to a new shard.
+    /// Whether shard 1 has been split.
     is_split: AtomicBool,
-    /// Whether the other node refuses the first of two requests, but only after it has answered the second.
-    leader_refuses_late: AtomicBool,
+    /// The other node's answers, if the test gives them itself.
+    scripted: Mutex<Option<mpsc::UnboundedReceiver<Result<PipelineResponse, Status>>>>,
+    /// The requests that the other node has received in that case.
+    unanswered: Mutex<Option<mpsc::UnboundedReceiver<PipelineRequest>>>,
 }
 
 type Requests = UnboundedReceiverStream<Result<PipelineRequest, Status>>;
@@ -66,14 +70,19 @@ impl Shards for Routes {
         if key.is_empty() {
             return Err(Failure::new(Reason::KeyEmpty, "key is empty"));
         }
-        if self.0.is_split.load(Ordering::Relaxed) {
-            return Ok(SHARDS + 1);
-        }
-        Ok(routing::shard_of_key(key.as_bytes(), SHARDS))
+        Ok(self.map().unwrap().shard_of(key.as_bytes()))
     }
 
     fn shard_count(&self) -> u32 {
-        SHARDS + u32::from(self.0.is_split.load(Ordering::Relaxed))
+        self.map().unwrap().shard_count()
+    }
+
+    fn map(&self) -> Option<Arc<ShardMap>> {
+        let mut map = ShardMap::even(SHARDS);
+        if self.0.is_split.load(Ordering::Relaxed) {
+            map.split(1).unwrap();
+        }
+        Some(Arc::new(map))
     }
 
     fn awaits_leader(&self, _: u32) -> bool {
@@ -87,17 +96,9 @@ impl Shards for Routes {
     fn open(&self, leader: &str, requests: mpsc::UnboundedReceiver<PipelineRequest>) -> Opening {
         assert_eq!(leader, "node-2:7100");
         let world = Arc::clone(&self.0);
-        if world.leader_refuses_late.swap(false, Ordering::Relaxed) {
-            let answers = UnboundedReceiverStream::new(requests).chunks(2).flat_map(move |pair| {
-                world.is_split.store(true, Ordering::Relaxed);
-                world.led_elsewhere.store(false, Ordering::Relaxed);
-                let refusal = super::translate::response_of_failure(Failure::new(Reason::NotLeader, "overtaken"));
-                let answers = [(pair[1].id, Response::Put(PutResponse::default())), (pair[0].id, refusal)];
-                futures::stream::iter(
-                    answers.map(|(id, response)| Ok(PipelineResponse { id, response: Some(response) })),
-                )
-            });
-            return Box::pin(async { Ok(answers.boxed()) });
+        if let Some(answers) = world.scripted.lock().unwrap().take() {
+            *world.unanswered.lock().unwrap() = Some(requests);
+            return Box::pin(async { Ok(UnboundedReceiverStream::new(answers).boxed()) });
         }
         let answers = UnboundedReceiverStream::new(requests).map(move |request| {
             let Some(Request::Put(put)) = request.request else { unreachable!("tests relay puts") };
@@ -336,16 +337,4 @@ async fn a_node_that_stops_answers_what_it_read_and_ends_the_stream_with_the_rea
     let status = client.answers.next().await.unwrap().unwrap_err();
     assert_eq!(Failure::from_status(&status).unwrap().reason, Reason::ShuttingDown);
     assert!(client.answers.next().await.is_none());
-}
-
-#[tokio::test]
-async fn a_write_that_was_overtaken_before_a_split_does_not_run_in_the_new_shard() {
-    let world = Arc::new(World::default());
-    world.led_elsewhere.store(true, Ordering::Relaxed);
-    world.leader_refuses_late.store(true, Ordering::Relaxed);
-    let mut client = open(&world, BOUNDS, std::future::pending());
-    let (first, second) = (client.put("k"), client.put("k"));
-    let answers = client.finish().await;
-    assert_eq!((reason(&answers[&first]), reason(&answers[&second])), ("NOT_LEADER", ""));
-    assert!(world.ran.lock().unwrap().is_empty());
 }

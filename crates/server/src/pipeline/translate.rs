@@ -1,6 +1,6 @@
 //! Converts between a pipeline's messages and shards' commands.
 
-use cirrus_proto::Failure;
+use cirrus_engine::slots_of_command;
 use cirrus_proto::internal::v1::{Command, command, reply};
 use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
@@ -8,6 +8,7 @@ use cirrus_proto::v1::{
     GetRequest, ReadConsistency, TransactOperation, TransactRequest, TransactResponse, transact_operation,
     transact_result,
 };
+use cirrus_proto::{Failure, routing};
 
 use super::lane::Access;
 
@@ -55,6 +56,14 @@ impl Operation {
             Operation::Get(get) if get.consistency == ReadConsistency::Stale as i32 => None,
             Operation::Get(_) => Some(Access::Read),
             Operation::Command(_) => Some(Access::Write),
+        }
+    }
+
+    /// Returns the highest slot that the operation uses.
+    pub(super) fn last_slot(&self) -> u32 {
+        match self {
+            Operation::Get(get) => routing::slot(&get.key).into(),
+            Operation::Command(command) => slots_of_command(command).map(|slots| slots.last).max().unwrap_or(0),
         }
     }
 
