@@ -10,6 +10,7 @@ use std::sync::Arc;
 use openraft::EntryPayload;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 use crate::types::AppendRequest;
 
@@ -32,7 +33,8 @@ impl PeerWindow {
 pub(crate) struct AppendWindow {
     peer: PeerWindow,
     requests: Semaphore,
-    waiting: Mutex<VecDeque<OwnedSemaphorePermit>>,
+    /// The space of each unanswered request, and when it was sent.
+    waiting: Mutex<VecDeque<(OwnedSemaphorePermit, Instant)>>,
 }
 
 impl AppendWindow {
@@ -49,15 +51,15 @@ impl AppendWindow {
             (self.requests.acquire().await, self.peer.0.clone().acquire_many_owned(kib).await)
         {
             place.forget();
-            self.waiting.lock().push_back(taken);
+            self.waiting.lock().push_back((taken, Instant::now()));
         }
     }
 
-    /// Frees the space of the oldest request, which has just been answered.
-    pub(crate) fn answered(&self) {
-        if self.waiting.lock().pop_front().is_some() {
-            self.requests.add_permits(1);
-        }
+    /// Frees the space of the oldest request, which has just been answered. Returns when it was sent.
+    pub(crate) fn answered(&self) -> Option<Instant> {
+        let (_, sent) = self.waiting.lock().pop_front()?;
+        self.requests.add_permits(1);
+        Some(sent)
     }
 }
 

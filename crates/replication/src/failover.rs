@@ -3,8 +3,8 @@
 //! Silence may mean a slow network or a busy machine, so openraft waits for about a second. But if a link breaks and the peer's machine
 //! then refuses a new connection, there is nothing to wait for. The followers give up openraft's lease, and stand for election in turn.
 //!
-//! A false alarm is safe. An election begins with a pre-vote, which fails unless a majority has seen the same, and `lease` protects the old
-//! leader's reads in any case. But the follower stays without openraft's lease for the rest of the term, so its timeout is shorter.
+//! A false alarm is safe. An election begins with a pre-vote, which fails while a majority hears from the leader, and `lease` protects the
+//! old leader's reads in any case. But the follower stays without openraft's lease for the rest of the term, so its timeout is shorter.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -57,7 +57,7 @@ async fn stand_for_election(shard: Arc<Shard>, ended_node_id: u64) -> Result<(),
     shard.sleep().forget_leader();
     // No replica has the id 0, so this transfer only ends the lease. openraft refuses only transfers to this replica.
     let _ = group.handle_transfer_leader(TransferLeaderRequest::new(vote, 0, None)).await?;
-    shard.lease().expired().await;
+    shard.lease().until_expired().await;
     let round_trip = candidates.iter().filter_map(|id| links.peers().round_trip(*id)).max().unwrap_or_default();
     let turn = TURN + 2 * round_trip;
     // The order depends on the shard, which spreads the new leaders over the nodes.

@@ -97,7 +97,7 @@ impl Shard {
     /// # Errors
     /// INVALID_FIELD if the node has no suitable learner; NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
     pub async fn promote(&self, node_id: u64, bound: Duration) -> Result<(), Failure> {
-        // The node succeeds itself.
+        // The node's learner replaces the node's lost voter, if it has one.
         self.demote(node_id, Some(node_id), bound).await
     }
 

@@ -118,9 +118,10 @@ impl Network {
         request: AppendRequest,
         bound: Duration,
     ) -> Result<StreamAppendResult, RPCError<TypeConfig>> {
-        let body = Body::Heartbeat(append_to_pb(request));
+        let (body, sent) = (Body::Heartbeat(append_to_pb(request)), Instant::now());
         let answer = self.link.ask(self.target, body, bound).await.map_err(unreachable)?;
-        append_result(&self.links, self.target, answer)
+        let result = append_result(&self.links, self.target, answer)?;
+        Ok(result.inspect(|_| self.lease.note_accepted(self.target.replica_id, sent)))
     }
 
     async fn ask_vote(
@@ -130,7 +131,7 @@ impl Network {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         if !pre_vote && !request.leadership_transfer {
-            self.lease.expired().await;
+            self.lease.until_expired().await;
         }
         let body = Body::Vote(pb::VoteRequest {
             vote: Some(vote_to_pb(&request.vote)),
@@ -199,8 +200,8 @@ impl NetStreamAppend<TypeConfig> for Network {
             let window = Arc::new(AppendWindow::new(self.link.appends()));
             let budget = self.links.budget().clone();
             let pump = AbortOnDrop(tokio::spawn(pump(self.target, call.clone(), window.clone(), budget, input)));
-            let (links, target) = (self.links.clone(), self.target);
-            let stream = AppendStream { answers, call, window, links, target, _pump: pump };
+            let (links, lease, target) = (self.links.clone(), self.lease.clone(), self.target);
+            let stream = AppendStream { answers, call, window, links, lease, target, _pump: pump };
             Ok(futures::stream::unfold(Some(stream), next_append_result).boxed())
         })
     }
@@ -250,6 +251,7 @@ struct AppendStream {
     call: Arc<Call>,
     window: Arc<AppendWindow>,
     links: Arc<Links>,
+    lease: Arc<Lease>,
     target: Target,
     _pump: AbortOnDrop,
 }
@@ -262,7 +264,9 @@ async fn next_append_result(
         Some(Body::AppendEnd(_)) => None,
         Some(body) => match append_result(&stream.links, stream.target, body) {
             Ok(result) => {
-                stream.window.answered();
+                if let Some(sent) = stream.window.answered().filter(|_| result.is_ok()) {
+                    stream.lease.note_accepted(stream.target.replica_id, sent);
+                }
                 Some((Ok(result), Some(stream)))
             }
             Err(error) => Some((Err(error), None)),

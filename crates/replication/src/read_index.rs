@@ -178,7 +178,7 @@ impl Round {
         for pb::ConfirmedLeadership { shard_id, replica_id } in confirmed {
             if let Some(open) = self.open.get_mut(shard_id) {
                 open.confirmed.insert(*replica_id);
-                if is_quorum(&open.led.voters, &open.confirmed)
+                if is_quorum(&open.led.voters, |id| open.confirmed.contains(id))
                     && let Some(open) = self.open.remove(shard_id)
                 {
                     answer(open.reads, &Ok(()));
@@ -188,9 +188,9 @@ impl Round {
     }
 }
 
-/// Whether `confirmed` contains more than half of every set of voters.
-pub(crate) fn is_quorum(voters: &[BTreeSet<u64>], confirmed: &BTreeSet<u64>) -> bool {
-    !voters.is_empty() && voters.iter().all(|set| set.intersection(confirmed).count() > set.len() / 2)
+/// Whether more than half of every set of voters agrees.
+pub(crate) fn is_quorum(voters: &[BTreeSet<u64>], agrees: impl Fn(&u64) -> bool) -> bool {
+    !voters.is_empty() && voters.iter().all(|set| set.iter().filter(|id| agrees(id)).count() > set.len() / 2)
 }
 
 fn answer(reads: Vec<oneshot::Sender<Answer>>, result: &Answer) {
@@ -224,8 +224,7 @@ mod tests {
         ];
         for (voters, confirmed, expected) in cases {
             let voters: Vec<BTreeSet<u64>> = voters.iter().map(|set| set.iter().copied().collect()).collect();
-            let confirmed: BTreeSet<u64> = confirmed.iter().copied().collect();
-            assert_eq!(is_quorum(&voters, &confirmed), expected, "{voters:?} {confirmed:?}");
+            assert_eq!(is_quorum(&voters, |id| confirmed.contains(id)), expected, "{voters:?} {confirmed:?}");
         }
     }
 }

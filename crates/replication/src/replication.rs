@@ -11,7 +11,7 @@ use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::LogOwner;
 use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{Failure, Reason, feature_level};
-use cirrus_storage::{SharedResources, StorageConfig, remove_directory};
+use cirrus_storage::{ShardState, SharedResources, StorageConfig, remove_directory};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, mpsc};
@@ -88,6 +88,8 @@ pub struct Replication {
     restarts: Mutex<HashMap<u32, Vec<Instant>>>,
     /// The shards whose replicas were removed, but may still have files.
     undeleted: Mutex<BTreeSet<u32>>,
+    /// The states of replicas that have stopped for good, but are still being read.
+    retired: Mutex<BTreeMap<u32, Arc<ShardState>>>,
     /// Held while a replica is being started, so that no replica is started twice. A parent may wait for its child's lock.
     beginning: Mutex<HashMap<u32, Arc<tokio::sync::Mutex<()>>>>,
 }
@@ -172,6 +174,7 @@ impl Replication {
             failed: Mutex::new(None),
             restarts: Mutex::new(HashMap::new()),
             undeleted: Mutex::default(),
+            retired: Mutex::default(),
             beginning: Default::default(),
             opened: Instant::now(),
             config,

@@ -290,13 +290,17 @@ async fn answer_one(shard: &Shard, body: Body) -> Result<Body, String> {
             let request = VoteRequest { vote, last_log_id: last, leadership_transfer: request.leader_transfer };
             let response =
                 if pre_vote { group.pre_vote(request).await } else { group.vote(request).await }.map_err(text)?;
-            if response.vote_granted && !pre_vote && !is_transfer {
-                shard.lease().expired().await;
+            let mut granted = response.vote_granted;
+            if granted && !is_transfer {
+                let heard = shard.lease().renewed();
+                shard.lease().until_expired().await;
+                // After a false alarm (see `failover`), openraft grants pre-votes although it still hears from the leader.
+                granted = !pre_vote || shard.lease().renewed() == heard;
             }
             Ok(Body::VoteResponse(pb::VoteResponse {
                 vote: Some(vote_to_pb(&response.vote)),
                 last_log_id: response.last_log_id.as_ref().map(log_id_to_pb),
-                granted: response.vote_granted,
+                granted,
             }))
         }
         Body::TransferLeader(request) => {

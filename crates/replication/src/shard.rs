@@ -483,5 +483,7 @@ impl Shard {
         if let Err(error) = self.group.shutdown().await {
             tracing::error!(shard = self.id, %error, "the group did not stop cleanly");
         }
+        // A restarted group may split the same state while reads that began on this one are still running.
+        self.splits.forget();
     }
 }

@@ -191,7 +191,8 @@ impl Sleep {
             let confirmed = idle.confirmed(now);
             (is_asleep, state.contact) = (confirmed.is_some(), confirmed.or(state.contact));
         }
-        let has_new_entries = std::mem::replace(&mut state.applied_next, shard.applied_next()) != state.applied_next;
+        let applied_before = std::mem::replace(&mut state.applied_next, shard.applied_next());
+        let has_new_entries = applied_before != state.applied_next;
         let is_in_touch = !is_asleep && self.is_in_touch(shard, has_new_entries, now);
         self.set_timer(&mut state, is_asleep, is_in_touch);
     }

@@ -31,7 +31,7 @@ pub(crate) type BeginChild = Box<dyn Fn(Child) -> BoxFuture<'static, Result<(), 
 
 pub(crate) struct Splits {
     begin_child: BeginChild,
-    /// A copy of the field in the applied head, which every read needs. `None` while a snapshot replaces the state.
+    /// A copy of the applied head's field, which every read needs. `None` if only the state knows, such as while a snapshot replaces it.
     own_slots: Mutex<Option<Option<OwnSlots>>>,
     /// The term in which this replica has proposed a split whose outcome it does not know yet; otherwise 0.
     proposed_in: AtomicU64,

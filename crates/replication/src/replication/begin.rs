@@ -66,8 +66,9 @@ impl Replication {
             if !shard.gives_way_to(replica_id) {
                 return Ok(shard);
             }
-            self.retire(shard).await?;
+            self.retire(shard).await;
         }
+        self.close_retired(shard_id).await?;
         let log = self.context.log.shard(shard_id);
         // The log refuses to begin a removed replica again.
         if log.replica_id() != replica_id || self.context.log.is_removed(shard_id) {
@@ -81,24 +82,27 @@ impl Replication {
         }
     }
 
-    /// Stops a replica permanently, and waits until its files are closed, since the next one uses the same directory.
-    pub(super) async fn retire(&self, shard: Arc<Shard>) -> Result<(), Failure> {
+    /// Stops a replica permanently. Its state stays open until [`Replication::close_retired`] succeeds.
+    pub(super) async fn retire(&self, shard: Arc<Shard>) {
         let (shard_id, replica_id) = (shard.id(), shard.replica_id());
         tracing::info!(shard = shard_id, replica = replica_id, "stops a replica that the shard no longer uses");
         self.groups.set_lost(Target { shard_id, replica_id }, "the shard no longer uses this replica".to_owned());
+        self.retired.lock().insert(shard_id, shard.state().clone());
         shard.stop().await;
-        let mut state = shard.state().clone();
-        drop(shard);
+    }
+
+    /// Waits for the last reader of a retired replica, if there is one, and closes its files. Only then may they be deleted or replaced.
+    pub(super) async fn close_retired(&self, shard_id: u32) -> Result<(), Failure> {
         let deadline = Instant::now() + RETIRED_WITHIN;
         loop {
-            state = match Arc::try_unwrap(state) {
+            let Some(state) = self.retired.lock().remove(&shard_id) else { return Ok(()) };
+            match Arc::try_unwrap(state) {
                 // Closing flushes the state. It must not hold up this thread, nor go on elsewhere while the files are deleted.
                 Ok(state) => return threads::spawn_blocking(move || drop(state)).await.map_err(Failure::internal),
-                Err(shared) => shared,
+                Err(shared) => self.retired.lock().insert(shard_id, shared),
             };
             if Instant::now() > deadline {
-                let problem = format!("shard {shard_id}: replica {replica_id} stopped, and is still read from");
-                return Err(Failure::internal(problem));
+                return Err(Failure::internal(format!("shard {shard_id}: the stopped replica is still being read")));
             }
             tokio::time::sleep(RETIRED_PAUSE).await;
         }

@@ -76,12 +76,10 @@ impl Replication {
     fn reaches_quorum(&self, shard: &Shard) -> bool {
         let server = shard.group().server_metrics();
         let membership = server.borrow_watched().membership_config.membership().clone();
-        let voters = membership.get_joint_config().clone();
         let is_reached = |id: &u64| {
             let node_id = membership.get_node(id).map(|node| node.node_id);
             node_id.is_some_and(|node_id| node_id == self.config.node_id || self.is_connected(node_id))
         };
-        let reached: BTreeSet<u64> = voters.iter().flatten().copied().filter(is_reached).collect();
-        is_quorum(&voters, &reached)
+        is_quorum(membership.get_joint_config(), is_reached)
     }
 }

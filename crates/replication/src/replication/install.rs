@@ -93,7 +93,8 @@ async fn install(shard: &Shard, Received { vote, meta, last_split, directory, ..
 }
 
 /// Applies a committed split if this replica has it in its log. The snapshot would skip the entry. But this replica may be part of the
-/// majority that committed it, and then the new shard's data would be left on a minority.
+/// majority that committed it, and then the new shard's data would be left on a minority. Only the last split matters, since a split
+/// begins only after a majority has the data of the one before.
 async fn apply_split(shard: &Shard, vote: Vote, split: LogId) -> Result<(), Status> {
     let in_log = shard.group().with_raft_state(move |state| state.log_ids.get(split.index)).await.map_err(stopped)?;
     if in_log == Some(split) && shard.applied_next() <= split.index {

@@ -39,8 +39,9 @@ impl Replication {
             return Ok(());
         }
         if let Some(shard) = self.shard(shard_id) {
-            self.retire(shard).await?;
+            self.retire(shard).await;
         }
+        self.close_retired(shard_id).await?;
         until_durable(|done| log.remove_replica(done)).await.map_err(Failure::internal)?;
         self.groups.forget(shard_id);
         metrics::counter!("cirrus_replicas_removed_total").increment(1);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, SweepExpired};
 use cirrus_proto::{Failure, Reason};
+use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::Instant;
 
 use super::Shard;
@@ -29,8 +30,16 @@ impl Shard {
     pub async fn lease_barrier(&self, deadline: Instant) -> Result<(), Failure> {
         // Only the group's own heartbeats renew the lease.
         self.sleep.stay_awake();
-        let confirmed = self.lease.confirm(self.id, &self.group, &self.applied);
+        let confirmed = async {
+            self.lease.confirm(self.id, &self.group, &self.applied).await?;
+            if self.holds_lease() { Ok(()) } else { self.reads.barrier(self.id).await }
+        };
         self.bounded_read(deadline, confirmed).await
+    }
+
+    fn holds_lease(&self) -> bool {
+        let members = self.group.server_metrics().borrow_watched().membership_config.clone();
+        self.lease.is_held(self.replica_id, members.membership().get_joint_config())
     }
 
     /// Stores the shard's clock, so that later leaders agree about which values have expired. This replica must lead.

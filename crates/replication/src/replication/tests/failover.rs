@@ -9,7 +9,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::Instant;
 
-use super::{BOUND, Cluster, Settings, until};
+use super::{BOUND, Cluster, Settings, put, soon, until};
 use crate::convert::vote_to_pb;
 use crate::link::Target;
 
@@ -54,4 +54,47 @@ async fn after_a_false_alarm_a_vote_still_waits_for_the_end_of_the_lease() {
         ask(Body::Vote(pb::VoteRequest { vote, last_log_id: shard.log().state().last, ..Default::default() })).await;
     assert!(matches!(answer, Ok(Body::VoteResponse(pb::VoteResponse { granted: true, .. }))), "{answer:?}");
     assert!(renewed.elapsed() >= Duration::from_millis(150));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_false_alarm_a_follower_that_hears_its_leader_refuses_pre_votes() {
+    let cluster = without_timeouts().await;
+    let [leader, voter, candidate] = &cluster.0[..] else { panic!("three nodes") };
+    let shard = voter.shard();
+    let old = shard.group().server_metrics().borrow_watched().vote;
+    shard.group().handle_transfer_leader(TransferLeaderRequest::new(old, 0, None)).await.unwrap().unwrap();
+    let link = candidate.shard().links().to(&voter.member());
+    let vote = Some(pb::Vote { term: shard.term() + 1, replica_id: candidate.shard().replica_id(), committed: false });
+    // On a busy machine, a heartbeat may come too late for one attempt.
+    let deadline = soon();
+    loop {
+        leader.shard().sleep().stay_awake();
+        let request =
+            pb::VoteRequest { vote, last_log_id: shard.log().state().last, pre_vote: true, leader_transfer: false };
+        let target = Target { shard_id: shard.id(), replica_id: shard.replica_id() };
+        let answer = link.ask(target, Body::Vote(request), BOUND).await;
+        if matches!(answer, Ok(Body::VoteResponse(pb::VoteResponse { granted: false, .. }))) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{answer:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_answers_do_not_extend_the_lease() {
+    let cluster = without_timeouts().await;
+    let (leader, followers) = (cluster.0[0].shard(), &cluster.0[1..]);
+    let index = leader.report().last_log_index + 1;
+    followers.iter().for_each(|node| node.gateway.hold_answers(true));
+    let submitted = leader.submit(put("key", "later"), soon()).unwrap();
+    until("the entry has arrived", || followers.iter().all(|node| node.shard().report().last_log_index >= index)).await;
+    followers.iter().for_each(|node| node.gateway.hold_requests(true));
+    tokio::time::sleep(Duration::from_millis(200)).await;
+
+    // The followers may now vote for another leader. The first answer causes a commit notice, which the second one seems to confirm.
+    followers[0].gateway.hold_answers(false);
+    submitted.outcome().await.unwrap();
+    followers[1].gateway.hold_answers(false);
+    until("both have answered", || leader.report().matched.get(&followers[1].id) >= Some(&index)).await;
+    leader.lease_barrier(Instant::now() + Duration::from_millis(300)).await.unwrap_err();
 }

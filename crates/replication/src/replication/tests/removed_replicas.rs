@@ -42,3 +42,17 @@ async fn the_last_reader_does_not_close_a_state_that_is_being_deleted() {
     tokio::join!(node.replication.remove_if_excluded(1, &proof), reader).0.unwrap();
     assert!(!node.replication.state_of(1).exists());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_attempt_still_waits_for_the_last_reader() {
+    let (node, proof) = excluded().await;
+    let state = node.shard().state().clone();
+    for _ in 0..2 {
+        let removal = node.replication.remove_if_excluded(1, &proof);
+        tokio::time::timeout(std::time::Duration::from_millis(500), removal).await.unwrap_err();
+    }
+    assert!(node.replication.state_of(1).exists());
+    drop(state);
+    node.replication.remove_if_excluded(1, &proof).await.unwrap();
+    assert!(!node.replication.state_of(1).exists());
+}

@@ -82,7 +82,9 @@ async fn a_new_shard_that_failed_to_start_is_started_again() {
     let node = TestNode::lead_alone(Settings::default()).await;
     let obstacle = node.replication.snapshots_of(2);
     std::fs::write(&obstacle, "no directory").unwrap();
-    node.shard().execute(split(), soon()).await.unwrap_err();
+    let failed = node.shard();
+    failed.execute(split(), soon()).await.unwrap_err();
     std::fs::remove_file(obstacle).unwrap();
     until("the new shard has a leader", || node.replication.shard(2).is_some_and(|child| child.leads())).await;
+    until("a read that began before the restart notices the split", || failed.own_slots().unwrap().is_some()).await;
 }
