@@ -16,6 +16,9 @@ use crate::commands::get_response;
 use crate::encoding::{decode_header, decode_value, is_expired};
 use crate::{ExpiryCheck, ShardHead, View};
 
+/// Maximum number of keys that one page skips because they have expired or belong to other slots.
+const SKIPPED_KEYS_MAX: usize = 10_000;
+
 /// Returns the value of a key. Fails with `KEY_EMPTY` or `KEY_TOO_LARGE`.
 pub fn get(
     view: &dyn View,
@@ -43,9 +46,9 @@ pub fn get(
 
 /// Returns one page of a shard's live (not expired) pairs in `[start, end)`. If `end` is empty, the range extends to the last key.
 ///
-/// The page ends before the pair that would exceed `max_pairs`, or `max_bytes` of keys and values, but it contains at least one pair if
-/// there are any. If one of these limits is 0 or above the node's own limit, the node's limit applies. If live pairs are left, `next_start`
-/// is the smallest key after the page: the page's last key followed by a zero byte.
+/// The page ends before the pair that would exceed `max_pairs`, or `max_bytes` of keys and values. If one of these limits is 0 or above the
+/// node's own limit, the node's limit applies. `next_start` is then the page's last key followed by a zero byte. A page also ends after it
+/// has skipped many keys, and only then can it be empty although it has a `next_start`.
 ///
 /// `view` must be a snapshot, so that the clock and the pairs match.
 pub fn shard_scan(
@@ -61,12 +64,13 @@ pub fn shard_scan(
         keys_only: request.keys_only,
         pairs_left: at_most(request.max_pairs, limits.scan_page_pairs),
         bytes_left: at_most(request.max_bytes, limits.scan_page_bytes),
+        skips_left: SKIPPED_KEYS_MAX,
     };
     let mut failed = None;
     let end = (!request.end.is_empty()).then_some(&request.end[..]);
     view.scan(Table::Data, &request.start, end, &mut |key, stored| {
         if request.slots.is_some_and(|slots| !slots.has_key(key)) {
-            return ControlFlow::Continue(());
+            return page.skip(key);
         }
         page.add(key, stored, &is_over).unwrap_or_else(|failure| {
             failed = Some(failure);
@@ -81,13 +85,23 @@ struct Page {
     keys_only: bool,
     pairs_left: usize,
     bytes_left: usize,
+    skips_left: usize,
 }
 
 impl Page {
+    fn skip(&mut self, key: &[u8]) -> ControlFlow<()> {
+        if self.skips_left == 0 {
+            self.result.next_start = Bytes::copy_from_slice(key);
+            return ControlFlow::Break(());
+        }
+        self.skips_left -= 1;
+        ControlFlow::Continue(())
+    }
+
     fn add(&mut self, key: &[u8], stored: &[u8], is_over: &dyn Fn(u64) -> bool) -> Result<ControlFlow<()>, Failure> {
         let header = decode_header(stored)?;
         if is_over(header.expires_at_ms) {
-            return Ok(ControlFlow::Continue(()));
+            return Ok(self.skip(key));
         }
         let value = if self.keys_only { Bytes::new() } else { decode_value(stored)?.value };
         let pair_bytes = key.len() + value.len();

@@ -154,23 +154,24 @@ impl<'v> Transaction<'v> {
         Ok(previous)
     }
 
-    /// Visits the live pairs with `start <= key < end` in byte order, until `visit` returns `Break`. Without an `end`, visits all later
-    /// keys.
+    /// Visits the keys with `start <= key < end` in byte order, until `visit` returns `Break`. Without an `end`, visits all later keys.
+    ///
+    /// A key that has expired, or that a split has given to another shard, is visited without a value. There may be millions of those in
+    /// a row, so the caller must be able to stop among them.
     pub fn scan(
         &self,
         start: &[u8],
         end: Option<&[u8]>,
-        visit: &mut dyn FnMut(&[u8], Value) -> ControlFlow<()>,
+        visit: &mut impl FnMut(&[u8], Option<Value>) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
         let mut failed = None;
         self.scan_table(Table::Data, start, end, &mut |key, stored| {
             if self.head.own_slots.is_some_and(|own| own.has_leftovers && !own.range().has_key(key)) {
-                return ControlFlow::Continue(());
+                return visit(key, None);
             }
             let live = decode_header(stored).map(|header| !self.expiry.has_passed(header.expires_at_ms));
             match live.and_then(|live| live.then(|| decode_value(stored)).transpose()) {
-                Ok(Some(value)) => visit(key, value),
-                Ok(None) => ControlFlow::Continue(()),
+                Ok(value) => visit(key, value),
                 Err(failure) => {
                     failed = Some(failure);
                     ControlFlow::Break(())

@@ -246,7 +246,7 @@ proptest! {
             let mut tx = Transaction::new(&shard.view, ShardHead { clock_ms: now_ms, ..head }, &shard.limits);
             let mut through_transaction = Vec::new();
             tx.scan(&[], None, &mut |key, value| {
-                through_transaction.push((Bytes::copy_from_slice(key), value.version));
+                through_transaction.extend(value.map(|value| (Bytes::copy_from_slice(key), value.version)));
                 ControlFlow::Continue(())
             }).unwrap();
             prop_assert_eq!(

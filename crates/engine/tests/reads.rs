@@ -5,11 +5,11 @@
 mod shard;
 
 use bytes::Bytes;
-use cirrus_engine::{ExpiryCheck, shard_scan};
+use cirrus_engine::{ExpiryCheck, ShardHead, Transaction, shard_scan};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ShardScan, ShardScanResult};
-use cirrus_proto::v1::{GetRequest, PutRequest};
+use cirrus_proto::v1::{GetRequest, PutRequest, SlotRange};
 use proptest::prelude::*;
 use shard::{Shard, bytes, put};
 
@@ -155,4 +155,24 @@ fn a_read_reports_an_expiry_that_the_stored_clock_has_not_reached() {
     let expiry = ExpiryCheck::at(shard.now_ms);
     assert!(!cirrus_engine::get(&shard.view, &expiry, &request, &shard.limits).unwrap().found);
     assert_eq!(expiry.latest_ms(), 0);
+}
+
+#[test]
+fn a_page_ends_among_the_keys_of_another_shard() {
+    let mut shard = Shard::new();
+    let mut transaction = Transaction::new(&shard.view, ShardHead::default(), &shard.limits);
+    for key in (0..25_000).map(|nth| format!("{{foo}}{nth}")).chain(["{g}".to_owned()]) {
+        transaction.put(key.into(), Bytes::new(), 0, 0).unwrap();
+    }
+    let (effects, _) = transaction.finish();
+    shard.view.apply(&effects);
+    let slots = SlotRange::ALL.halves().unwrap().into_iter().find(|half| !half.has_key(b"foo"));
+    let mut request = ShardScan { slots, ..ShardScan::default() };
+    for _ in 0..2 {
+        let skipped = page(&shard, &request);
+        assert!(skipped.pairs.is_empty() && skipped.next_start > request.start, "{skipped:?}");
+        request.start = skipped.next_start;
+    }
+    let last = page(&shard, &request);
+    assert_eq!((keys(&last), &last.next_start[..]), (vec!["{g}"], &b""[..]));
 }

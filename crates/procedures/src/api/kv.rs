@@ -26,15 +26,13 @@
 //! `kv.scan` sees only the keys of the call's shard. It returns at most `limit` pairs, and never more pairs or bytes than fit in the node's
 //! scan page. If pairs remain, the second result is the key to pass as `from` to continue; otherwise it is nil.
 
-use std::ops::ControlFlow;
-
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Command, command, reply};
 use cirrus_proto::v1::IncrementRequest;
 use cirrus_proto::{Failure, Reason};
 use mlua::{Lua, Table, Value};
 
-use super::{Access, Answer, Operation, Raised, check_budget, expect_text, one, prefix_end, string};
+use super::{Access, Answer, Operation, Raised, expect_text, one, prefix_end, string};
 use crate::api::tyrant::pages::Space;
 use crate::text::{exact_integer, integer, type_name};
 
@@ -177,21 +175,17 @@ fn scan(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let pairs = lua.create_table()?;
     let (mut count, mut bytes) = (0, 0);
     let mut next: Option<Bytes> = None;
-    let mut problem = Ok(());
     if end.as_ref().is_none_or(|end| start < *end) {
-        let budget = access.budget;
-        access.transaction.scan(&start, end.as_deref(), &mut |key, value| {
-            bytes += key.len() + value.value.len();
+        access.scan(&start, end.as_deref(), |key, value| {
+            bytes += key.len() + value.len();
             if count == limit || (count > 0 && bytes > bytes_max) {
                 next = Some(Bytes::copy_from_slice(key));
-                return ControlFlow::Break(());
+                return Ok(false);
             }
             count += 1;
-            problem = check_budget(budget).and_then(|()| push_pair(lua, &pairs, key, &value.value));
-            if problem.is_err() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            push_pair(lua, &pairs, key, &value).map(|()| true)
         })?;
     }
-    problem?;
     let next = next.map(|key| string(lua, &key)).transpose()?.unwrap_or(Value::Nil);
     Ok((Value::Table(pairs), next))
 }

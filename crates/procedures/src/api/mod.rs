@@ -15,7 +15,7 @@ mod status;
 pub(crate) mod tyrant;
 
 use std::fmt;
-use std::ops::RangeInclusive;
+use std::ops::{ControlFlow, RangeInclusive};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -122,6 +122,22 @@ impl<'a, 'v> Access<'a, 'v> {
     fn delete(&mut self, key: &[u8]) -> Result<Option<Stored>, Failure> {
         self.pages.write(Space::Keys, key);
         self.transaction.delete(key)
+    }
+
+    /// Visits the live pairs with `start <= key < end` in byte order, as long as `visit` returns true and the call has CPU time left.
+    fn scan(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        mut visit: impl FnMut(&[u8], Bytes) -> mlua::Result<bool>,
+    ) -> Result<(), Raised> {
+        let mut goes_on = Ok(true);
+        self.transaction.scan(start, end, &mut |key, stored| {
+            goes_on = check_budget(self.budget).and_then(|()| stored.map_or(Ok(true), |live| visit(key, live.value)));
+            if matches!(goes_on, Ok(true)) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        goes_on?;
+        Ok(())
     }
 
     /// Returns the stash, which all calls on this shard share. Read-only calls cannot use it, since they may run on any replica, where the

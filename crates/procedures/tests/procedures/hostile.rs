@@ -64,6 +64,19 @@ fn endless_loops_are_killed() {
 }
 
 #[test]
+fn a_scan_is_killed_among_the_leftovers_of_a_split() {
+    const LEFTOVERS: usize = 200_000;
+    let mut shard = Shard::with_limits(Limits { call_cpu_ms: 10, ..Limits::DEFAULT });
+    (0..LEFTOVERS).for_each(|nth| shard.put(format!("{{foo}}{nth}").as_bytes(), b""));
+    shard.split();
+    for scan in ["kv.scan('')", "_rnum()", "_iterinit() _iternext()", "_fwmkeys('')", "_vanish()"] {
+        assert_eq!(shard.run(&format!("while true do {scan} end")).unwrap_err().reason, Reason::CallTimeout);
+        // Without a check among the leftovers, the call would end only after a whole number of scans.
+        assert!(shard.pairs_scanned < LEFTOVERS || !shard.pairs_scanned.is_multiple_of(LEFTOVERS), "{scan}");
+    }
+}
+
+#[test]
 fn a_script_that_swallows_its_timeout_still_fails() {
     each_fails(&[Reason::CallTimeout], &["pcall(function() while true do end end) return 'survived'"]);
 }

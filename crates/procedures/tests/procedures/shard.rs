@@ -9,7 +9,7 @@ use cirrus_engine::{MemoryView, Moment, ShardHead, Transaction, Value, View, Vie
 use cirrus_procedures::{
     Arguments, CallResult, Invocation, LibrarySource, LogSink, Runtime, SqlDatabases, Trace, inspect,
 };
-use cirrus_proto::internal::v1::Table;
+use cirrus_proto::internal::v1::{OwnSlots, Table};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{LuaValue, ProcedureDeclaration};
 use cirrus_proto::{Failure, Reason};
@@ -24,7 +24,7 @@ pub(crate) struct Shard {
     pub(crate) effects: usize,
     /// CPU time of the last successful call.
     pub(crate) cpu: Duration,
-    /// Number of stored pairs that the last successful call's scans read.
+    /// Number of stored pairs that the last call's scans read.
     pub(crate) pairs_scanned: usize,
     /// Whether the next calls are dry runs. (Their writes are applied nevertheless, which a real caller would not do.)
     pub(crate) dry_run: bool,
@@ -183,11 +183,12 @@ impl Shard {
             patience: self.patience,
         };
         let databases = self.databases.as_mut().map(|databases| &mut **databases as &mut dyn SqlDatabases);
-        let outcome = self.runtime.call(invocation, &mut transaction, &scope, databases)?;
+        let outcome = self.runtime.call(invocation, &mut transaction, &scope, databases);
+        self.pairs_scanned = view.pairs_scanned.get();
+        let outcome = outcome?;
         let (effects, head) = transaction.finish();
         self.effects = effects.len();
         self.cpu = outcome.cpu;
-        self.pairs_scanned = view.pairs_scanned.get();
         self.view.apply(&effects);
         self.head = head;
         Ok(outcome.result)
@@ -207,6 +208,11 @@ impl Shard {
         let (effects, head) = transaction.finish();
         self.view.apply(&effects);
         self.head = head;
+    }
+
+    /// Gives the upper half of the slots to another shard. Their keys stay as leftovers.
+    pub(crate) fn split(&mut self) {
+        self.head.own_slots = Some(OwnSlots { first: 0, last: 8191, shard_count: 2, has_leftovers: true });
     }
 
     pub(crate) fn advance_clock(&mut self, by_ms: u64) {

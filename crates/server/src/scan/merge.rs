@@ -22,8 +22,8 @@ const SHARD_PAGE_BYTES_MIN: usize = 64 * 1024;
 
 /// Reads the pairs of one shard.
 pub(crate) trait PageSource: Sync {
-    /// Reads the next page, which begins at `start`. The page contains at most `pairs_max` pairs and `bytes_max` bytes, but at least one
-    /// pair if any are left.
+    /// Reads the next page, which begins at `start`. The page contains at most `pairs_max` pairs and `bytes_max` bytes. It may be empty
+    /// although pairs are left, but the next page then begins further on.
     fn page(
         &self,
         shard_id: u32,

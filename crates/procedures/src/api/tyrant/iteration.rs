@@ -4,13 +4,11 @@
 //! the call writes in the meantime, if they come after the current one. `_foreach` and `_mapreduce` (`tyrant.luau`) read several pairs at
 //! once, as a page, and read it again if the call's own writes made it stale (`pages.rs`).
 
-use std::ops::ControlFlow;
-
 use bytes::Bytes;
 use mlua::{Lua, Value};
 
 use super::pages::{PAGE_BYTES, Space, Wanted};
-use crate::api::{Access, Answer, Operation, Raised, check_budget, one, string};
+use crate::api::{Access, Answer, Operation, Raised, one, string};
 use crate::unprotected::unprotected;
 
 pub(super) const OPERATIONS: &[Operation] = &[
@@ -53,9 +51,9 @@ pub(super) fn jump(access: &mut Access<'_, '_>, key: Bytes) {
 pub(super) fn advance(access: &mut Access<'_, '_>) -> Result<Option<(Bytes, Bytes)>, Raised> {
     let Cursor::At(start) = &access.iterator else { return Ok(None) };
     let mut found = None;
-    access.transaction.scan(start, None, &mut |key, value| {
-        found = Some((Bytes::copy_from_slice(key), value.value));
-        ControlFlow::Break(())
+    access.scan(start, None, |key, value| {
+        found = Some((Bytes::copy_from_slice(key), value));
+        Ok(false)
     })?;
     access.iterator = match &found {
         Some((key, _)) => Cursor::At(successor(key)),
@@ -80,16 +78,11 @@ fn page(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let start = wanted.after.as_deref().map_or_else(Bytes::new, successor);
     let mut found: Vec<(Bytes, Bytes)> = Vec::with_capacity(wanted.pairs);
     let mut bytes = 0;
-    let mut problem = Ok(());
-    let budget = access.budget;
-    access.transaction.scan(&start, None, &mut |key, value| {
-        problem = check_budget(budget);
-        bytes += key.len() + value.value.len();
-        found.push((Bytes::copy_from_slice(key), value.value));
-        let is_full = found.len() == wanted.pairs || bytes >= PAGE_BYTES;
-        if is_full || problem.is_err() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    access.scan(&start, None, |key, value| {
+        bytes += key.len() + value.len();
+        found.push((Bytes::copy_from_slice(key), value));
+        Ok(found.len() != wanted.pairs && bytes < PAGE_BYTES)
     })?;
-    problem?;
     let pairs = unprotected(lua, bytes, || {
         let pairs = lua.create_table_with_capacity(2 * found.len(), 0)?;
         for (key, value) in &found {

@@ -20,8 +20,6 @@
 //! Arguments may be given in arrays. The result is nil if a record does not exist (for `putkeep`, if it exists), if an argument is missing,
 //! or if the name is not in this table. The functions of table databases are not supported.
 
-use std::ops::ControlFlow;
-
 use bytes::Bytes;
 use cirrus_engine::parse_integer;
 use mlua::{Lua, Table, Value};
@@ -224,14 +222,12 @@ fn push_pairs(
     is_wanted: &dyn Fn(&[u8]) -> bool,
 ) -> Result<(), Raised> {
     let mut count = 0;
-    let mut problem = Ok(());
-    access.transaction.scan(start, end, &mut |key, value| {
-        problem = check_budget(access.budget);
-        if problem.is_ok() && is_wanted(key) {
+    access.scan(start, end, |key, value| {
+        if is_wanted(key) {
             count += 1;
-            problem = push(lua, list, key).and_then(|()| push(lua, list, &value.value));
+            push(lua, list, key)?;
+            push(lua, list, &value)?;
         }
-        if problem.is_err() || count == most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-    })?;
-    Ok(problem?)
+        Ok(count != most)
+    })
 }

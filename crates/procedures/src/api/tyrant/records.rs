@@ -1,7 +1,5 @@
 //! Reads and writes single keys, and counts or removes all keys of the shard.
 
-use std::ops::ControlFlow;
-
 use bytes::Bytes;
 use mlua::{Lua, Value};
 
@@ -130,16 +128,13 @@ fn forward_matching_keys(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Va
     };
     let keys = lua.create_table()?;
     let mut count = 0;
-    let mut problem = Ok(());
     if most != Some(0) {
-        let budget = access.budget;
-        access.transaction.scan(&prefix, prefix_end(&prefix).as_deref(), &mut |key, _value| {
-            problem = check_budget(budget).and_then(|()| lua.create_string(key)).and_then(|key| keys.raw_push(key));
+        access.scan(&prefix, prefix_end(&prefix).as_deref(), |key, _value| {
+            keys.raw_push(lua.create_string(key)?)?;
             count += 1;
-            if problem.is_err() || most == Some(count) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            Ok(most != Some(count))
         })?;
     }
-    problem?;
     one(Value::Table(keys))
 }
 
@@ -159,9 +154,9 @@ fn remove_all(access: &mut Access<'_, '_>) -> Result<(), Raised> {
     let mut start = Vec::new();
     loop {
         let mut keys = Vec::new();
-        access.transaction.scan(&start, None, &mut |key, _value| {
+        access.scan(&start, None, |key, _value| {
             keys.push(key.to_vec());
-            if keys.len() == VANISH_PAGE_KEYS { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            Ok(keys.len() < VANISH_PAGE_KEYS)
         })?;
         let Some(last) = keys.last() else { return Ok(()) };
         start.clone_from(last);
@@ -187,13 +182,10 @@ fn size(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer
 /// Returns the number of keys, and the total size of keys and values in bytes.
 fn measure(access: &Access<'_, '_>) -> Result<(usize, usize), Raised> {
     let (mut count, mut bytes) = (0, 0);
-    let mut problem = Ok(());
-    access.transaction.scan(&[], None, &mut |key, value| {
+    access.scan(&[], None, |key, value| {
         count += 1;
-        bytes += key.len() + value.value.len();
-        problem = check_budget(access.budget);
-        if problem.is_err() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        bytes += key.len() + value.len();
+        Ok(true)
     })?;
-    problem?;
     Ok((count, bytes))
 }
