@@ -10,6 +10,8 @@ use cirrus_tests::placement::{check_even, set};
 use cirrus_tests::steady_load::SteadyLoad;
 use cirrus_tests::wait::eventually;
 
+use crate::operators_see_what_is_wrong::wait_for_warning;
+
 /// Waits until the data is spread evenly over the nodes that run.
 async fn wait_even(cluster: &TestCluster) -> Result<()> {
     let client = cluster.client(true).await?;
@@ -117,6 +119,8 @@ async fn a_replaced_node_stays_out_with_its_data_and_without() -> TestResult {
     assert_eq!(cirrus.run(&["status", "--check"]).await?.code, 1);
     assert!(cirrus.succeeds(&["status"]).await?.contains("`cirrus cluster replace 3 --with NEW`"));
     cluster.add_node(4, &[]).await?;
+    let added = change(&cluster, &["add", &cluster.endpoint(4)?]).await?;
+    assert!(added.contains("may not have its share of the data: node 3 is down"), "{added}");
     let planned = change(&cluster, &["replace", "3", "--with", "4", "--dry-run"]).await?;
     assert_eq!(planned.matches("node 3 is leaving").count(), 5, "{planned}");
     assert!(change(&cluster, &["plan"]).await?.starts_with("No moves"));
@@ -135,6 +139,44 @@ async fn a_replaced_node_stays_out_with_its_data_and_without() -> TestResult {
         cluster.kill9(3).await?;
         cluster.wipe(3)?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_cannot_create_replicas_is_named_and_gets_none() -> TestResult {
+    let mut cluster = TestCluster::start(ClusterOptions { shards: 2, ..ClusterOptions::default() }).await?;
+    change(&cluster, &["pause"]).await?;
+    cluster.add_node(4, &[]).await?;
+    for shard_id in [1, 2] {
+        std::fs::write(cluster.data_directory(4)?.join(format!("shards/{shard_id}")), "not a directory")?;
+    }
+    change(&cluster, &["drain", "3", "--no-wait"]).await?;
+    change(&cluster, &["resume"]).await?;
+    wait_for_warning(&cluster, "node 4 cannot create a replica", true).await?;
+    cluster.add_node(5, &[]).await?;
+    assert!(change(&cluster, &["drain", "3"]).await?.contains("safe to stop"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_five_replicas_the_cluster_survives_the_loss_of_two_nodes() -> TestResult {
+    let mut cluster = TestCluster::start(ClusterOptions { shards: 2, ..ClusterOptions::default() }).await?;
+    cluster.add_node(4, &[]).await?;
+    cluster.add_node(5, &[]).await?;
+    let client = cluster.client(true).await?;
+    client.put("kept", "yes").await?;
+    set(&client, "replication_factor", 5).await?;
+    eventually("every shard has five voters", async || {
+        let shards = cluster.status().await?.shards;
+        ensure!(shards.iter().all(|shard| shard.voters.len() == 5 && !shard.changing), "{shards:?}");
+        cluster.identical_replicas(vec![]).await
+    })
+    .await?;
+    cluster.discard(1).await?;
+    cluster.discard(2).await?;
+    client.put("written", "later").await?;
+    assert_eq!(cluster.command_line().succeeds(&["get", "kept"]).await?, "yes\n");
+    set(&client, "moves_max", 1).await?;
     Ok(())
 }
 

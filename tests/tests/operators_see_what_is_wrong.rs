@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
 use cirrus_tests::command_line::{finish, provided_by};
 use cirrus_tests::http::http_get;
+use cirrus_tests::loose_node::LooseNode;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
 use serde_json::Value;
@@ -64,6 +65,16 @@ async fn a_rotated_log_is_reopened_and_a_watch_outlives_a_restart() -> TestResul
     })
     .await?;
     assert!(cluster.metric(1, "cirrus_log_segments").await? >= 1.0, "the log's metrics are there after a restart");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_low_limit_on_open_files_is_logged_at_the_start() -> TestResult {
+    let directory = tempfile::tempdir()?;
+    let mut command = std::process::Command::new("sh");
+    command.args(["-c", "ulimit -n 1000 && exec \"$@\"", "sh"]).arg(cirrus_binary()?).current_dir(directory.path());
+    command.args(["serve", "--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0", "--shards", "1"]);
+    LooseNode::start_command(directory.path(), "node", command)?.until_it_logs("raise it (ulimit -n)").await?;
     Ok(())
 }
 

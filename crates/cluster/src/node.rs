@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use crate::forward::Forwarder;
 use crate::routing::LeaderHints;
 use crate::upkeep::layout::KnownLayout;
+use crate::upkeep::new_replicas::NewReplicaFailures;
 use crate::upkeep::split_reasons::SplitReasons;
 use crate::upkeep::trends::Trends;
 
@@ -98,6 +99,7 @@ pub struct ClusterNode {
     pub(crate) layout: parking_lot::RwLock<KnownLayout>,
     pub(crate) trends: parking_lot::Mutex<Trends>,
     pub(crate) split_reasons: parking_lot::Mutex<SplitReasons>,
+    pub(crate) new_replica_failures: parking_lot::Mutex<NewReplicaFailures>,
     pub(crate) tasks: parking_lot::Mutex<JoinSet<()>>,
     /// Whether to refuse requests to shards without a leader; see [`ClusterNode::turn_away_leaderless`].
     pub(crate) turns_away: AtomicBool,

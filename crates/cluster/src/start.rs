@@ -19,7 +19,7 @@ use crate::forward::Forwarder;
 use crate::node::{ClusterNode, NodeConfig};
 use crate::routing::LeaderHints;
 use crate::upkeep::{bootstrap, identity, placement, schedule_metrics, schedule_runner, state_metrics, sweep};
-use crate::upkeep::{layout, leftovers, planner, removal, split_reasons, trends};
+use crate::upkeep::{layout, leftovers, new_replicas, planner, removal, split_reasons, trends};
 
 impl ClusterNode {
     /// Opens the node's storage and starts its replicas. A new node then creates or joins a cluster in the background. Until that is done,
@@ -114,6 +114,7 @@ impl ClusterNode {
             layout: parking_lot::RwLock::default(),
             trends: parking_lot::Mutex::default(),
             split_reasons: parking_lot::Mutex::default(),
+            new_replica_failures: parking_lot::Mutex::default(),
             tasks: parking_lot::Mutex::new(JoinSet::new()),
             turns_away: AtomicBool::new(false),
         });
@@ -124,7 +125,7 @@ impl ClusterNode {
         if !known {
             tasks.spawn(bootstrap::begin(node.clone()));
         }
-        tasks.spawn(bootstrap::begin_wanted(node.clone(), wanted));
+        tasks.spawn(new_replicas::run(node.clone(), wanted));
         tasks.spawn(placement::run(node.clone()));
         tasks.spawn(layout::run(node.clone()));
         tasks.spawn(planner::run(node.clone()));

@@ -117,7 +117,7 @@ impl Survey {
                 silent_for: (!works).then_some(Duration::ZERO),
                 zone: own.map(|own| own.zone.clone()),
                 is_ready: self.answer_of(node_id).is_some_and(|answer| answer.not_ready.is_empty()),
-                is_full: own.is_some_and(|own| own.disk_low),
+                refuses_replicas: own.is_some_and(refuses_replicas),
                 free_bytes: disk.map_or(0, |disk| {
                     if disk.disk_total_bytes == 0 {
                         u64::MAX
@@ -162,6 +162,10 @@ impl Survey {
 
 fn bytes(shard: &ShardStatus) -> u64 {
     shard.state_disk_bytes.saturating_add(shard.state_memory_bytes)
+}
+
+fn refuses_replicas(node: &NodeStatus) -> bool {
+    node.disk_low || node.details.as_ref().is_some_and(|details| !details.new_replica_problem.is_empty())
 }
 
 fn works(node: &NodeStatus) -> bool {

@@ -125,6 +125,16 @@ impl StoredLayout {
         self.set_value(setting.name).or(setting.default).unwrap_or(*setting.range.start())
     }
 
+    /// Returns the number of nodes that are not leaving. Dead nodes count, since only an operator may accept fewer replicas.
+    pub fn staying_nodes(&self) -> usize {
+        self.nodes.values().filter(|node| !node.state().is_leaving()).count()
+    }
+
+    /// Returns the number of replicas that each data shard should have. It is 0 at the first feature level, which has no layout.
+    pub fn replicas_wanted(&self) -> usize {
+        self.staying_nodes().min(self.setting(&REPLICATION_FACTOR) as usize)
+    }
+
     /// Returns a node's limits: those that are set for the cluster, and otherwise the node's `own`.
     pub fn limits(&self, own: Limits) -> Limits {
         let or = |setting: Definition, own| self.set_value(setting.name).map_or(own, |value| value as usize);

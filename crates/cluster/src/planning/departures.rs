@@ -1,6 +1,5 @@
 //! Begins to drain or remove a node, unless that would endanger data.
 
-use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_proto::v1::NodeState;
 use cirrus_proto::{Failure, Reason, counted};
 
@@ -46,7 +45,7 @@ impl Draft {
             }
             self.layout.nodes.entry(node_id).and_modify(|node| node.replacement_node_id = replacement_node_id);
         }
-        let (was_leaving, replicas_before) = (self.state(node_id).is_leaving(), self.voters_wanted(CATALOG_SHARD + 1));
+        let (was_leaving, replicas_before) = (self.state(node_id).is_leaving(), self.layout.replicas_wanted());
         if is_final {
             self.set_state(node_id, NodeState::Removing, "is being removed");
         } else if !was_leaving {
@@ -74,7 +73,7 @@ impl Draft {
     }
 
     fn check_departure(&self, departure: Departure, replicas_before: usize) -> Result<(), Failure> {
-        let (node_id, replicas) = (departure.node_id, self.voters_wanted(CATALOG_SHARD + 1));
+        let (node_id, replicas) = (departure.node_id, self.layout.replicas_wanted());
         if replicas == 0 {
             return refused(format!("node {node_id} is the last active node: all data would be lost"));
         }

@@ -11,6 +11,8 @@ const MOVE_OVERHEAD_MS: u64 = 1500;
 const SPLIT_MS: u64 = 600;
 /// Bounds the work. No shard needs more moves than twice its number of replicas.
 const MOVES_PER_SHARD_MAX: usize = 16;
+/// What to do if no node can take a replica.
+const REMEDY: &str = "start the nodes that are down, free some space, or `cirrus cluster add`";
 
 impl Draft {
     /// Returns the running and the coming moves, and what is in their way.
@@ -26,6 +28,11 @@ impl Draft {
         obstacles.extend(self.waiting_split());
         obstacles
             .extend(self.layout.nodes.keys().filter(|id| !self.is_active(**id)).filter_map(|id| end.stranded_on(*id)));
+        obstacles.extend(end.short_of_replicas());
+        obstacles.extend(self.observed.nodes.keys().filter_map(|id| self.unusable(*id)));
+        if !moves.is_empty() {
+            obstacles.extend(self.leftovers());
+        }
         let is_cut_off =
             |next: &&Move| self.facts(next.shard_id).is_some_and(|facts| facts.unreached.contains(&next.to_node_id));
         if let Some(Move { shard_id, to_node_id, .. }) = moves.iter().find(is_cut_off) {
@@ -88,13 +95,44 @@ impl Draft {
         (!shard_ids.is_empty()).then(|| format!("no leader answers for {}", named_shards(&shard_ids)))
     }
 
+    /// Describes why an active node gets no replicas now, if it does not.
+    fn unusable(&self, node_id: u64) -> Option<String> {
+        let facts = self.observed.nodes.get(&node_id).filter(|_| self.is_active(node_id))?;
+        if !self.works(node_id) {
+            return Some(format!(
+                "node {node_id} is down, so its shards are not balanced until it returns or is replaced"
+            ));
+        }
+        facts.refuses_replicas.then(|| format!("node {node_id} cannot store further replicas: see `cirrus status`"))
+    }
+
+    /// Describes the shards that still contain another shard's data, if there are any.
+    fn leftovers(&self) -> Option<String> {
+        let mut shard_ids: Vec<u32> = self.observed.shards.keys().copied().collect();
+        shard_ids.retain(|id| self.facts(*id).is_some_and(|facts| facts.has_leftovers));
+        (!shard_ids.is_empty())
+            .then(|| format!("balancing waits until a split's leftovers are deleted in {}", named_shards(&shard_ids)))
+    }
+
+    /// At the end of a forecast: describes the shards that still have too few replicas, if there are any.
+    fn short_of_replicas(&self) -> Option<String> {
+        let short = self.layout.shards.iter().filter(|(id, shard)| shard.voters.len() < self.voters_wanted(**id));
+        let shard_ids: Vec<u32> = short.map(|(id, _)| *id).filter(|id| self.facts(*id).is_some()).collect();
+        (!shard_ids.is_empty()).then(|| {
+            format!(
+                "no running node with enough space can take a further replica of {}: {REMEDY}",
+                named_shards(&shard_ids)
+            )
+        })
+    }
+
     /// At the end of a forecast: describes the replicas that could not be moved off a node, if there are any.
     pub(super) fn stranded_on(&self, node_id: u64) -> Option<String> {
         let mut shard_ids = self.shards_on(node_id);
         shard_ids.retain(|id| self.facts(*id).is_some());
         (!shard_ids.is_empty()).then(|| {
             let shards = named_shards(&shard_ids);
-            format!("no running node with enough space can take {shards} from node {node_id}: start the nodes that are down, or `cirrus cluster add`")
+            format!("no running node with enough space can take {shards} from node {node_id}: {REMEDY}")
         })
     }
 }

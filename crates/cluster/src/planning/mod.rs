@@ -75,8 +75,8 @@ pub(crate) struct NodeFacts {
     pub(crate) silent_for: Option<Duration>,
     /// `None` if the node did not answer.
     pub(crate) zone: Option<String>,
-    /// Whether the node's disk is nearly full.
-    pub(crate) is_full: bool,
+    /// Whether the node's disk is nearly full, or the node has just failed to create a replica.
+    pub(crate) refuses_replicas: bool,
     /// Whether the node has answered that all its replicas work.
     pub(crate) is_ready: bool,
     /// The space for further replicas. 0 if the node did not answer.
@@ -93,7 +93,7 @@ impl NodeFacts {
         NodeFacts {
             silent_for: None,
             zone: Some(zone.to_owned()),
-            is_full: false,
+            refuses_replicas: false,
             is_ready: true,
             free_bytes: u64::MAX,
         }
@@ -263,7 +263,7 @@ impl Draft {
             let voters = self.layout.shards.get(&moving.shard_id).map_or(&[][..], |shard| &shard.voters);
             return voters.len() < self.voters_wanted(moving.shard_id) || !self.has_majority(voters.iter());
         }
-        let is_unusable = |node: &NodeFacts| node.is_full || node.silent_for > Some(DESTINATION_SILENCE_MAX);
+        let is_unusable = |node: &NodeFacts| node.refuses_replicas || node.silent_for > Some(DESTINATION_SILENCE_MAX);
         !self.is_active(to)
             || self.observed.nodes.get(&to).is_some_and(is_unusable)
             || self.works(to) && facts.unreached.contains(&to)
@@ -286,6 +286,10 @@ impl Draft {
             match self.state(node_id) {
                 NodeState::Draining if self.is_vacated(node_id) => {
                     self.set_state(node_id, NodeState::Drained, "is drained, and safe to stop");
+                }
+                // A leader that had not yet learnt that a move was cancelled may have completed it.
+                NodeState::Drained if self.observed.shards.values().flatten().any(|facts| facts.counts(node_id)) => {
+                    self.set_state(node_id, NodeState::Draining, "has become a voter again, and is being drained");
                 }
                 NodeState::Removing if self.is_vacated(node_id) => {
                     self.layout.nodes.remove(&node_id);

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use cirrus_evaluator::catalog::CATALOG_SHARD;
-use cirrus_proto::settings::REPLICATION_FACTOR;
 use cirrus_proto::v1::Move;
 
 use super::{CATALOG_VOTERS_MAX, Draft, ShardFacts};
@@ -95,11 +94,15 @@ impl Draft {
         shards.iter().find_map(|shard| self.spread(*shard, &weights)).or_else(|| self.balance(&shards, &weights))
     }
 
-    /// Returns the number of voters that a shard should have. Dead nodes count, since only an operator may accept fewer replicas.
+    /// Returns the number of voters that a shard should have.
     pub(super) fn voters_wanted(&self, shard_id: u32) -> usize {
-        let staying = self.layout.nodes.values().filter(|node| !node.state().is_leaving()).count();
+        let replicas = self.layout.replicas_wanted();
         if shard_id != CATALOG_SHARD {
-            return staying.min(self.layout.setting(&REPLICATION_FACTOR) as usize);
+            return replicas;
+        }
+        // The catalog must survive as many lost nodes as the data, whatever the zones are.
+        if replicas >= CATALOG_VOTERS_MAX {
+            return CATALOG_VOTERS_MAX;
         }
         let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
         for (_, node) in self.layout.nodes.iter().filter(|(id, _)| self.is_active(**id)) {
@@ -108,7 +111,7 @@ impl Draft {
         // With three zones, the catalog must survive the loss of one. Four voters survive no more failures than three.
         let per_zone_max = if zones.len() >= 3 { CATALOG_VOTERS_MAX / 2 } else { usize::MAX };
         let usable: usize = zones.values().map(|nodes| per_zone_max.min(*nodes)).sum();
-        if usable >= CATALOG_VOTERS_MAX { CATALOG_VOTERS_MAX } else { staying.min(3) }
+        if usable >= CATALOG_VOTERS_MAX { CATALOG_VOTERS_MAX } else { self.layout.staying_nodes().min(3) }
     }
 
     /// Brings a shard to the right number of voters, all on active nodes.
@@ -171,8 +174,8 @@ impl Draft {
         let replacement = self.layout.nodes.get(&from).map(|node| node.replacement_node_id);
         // Compactions and the log need space, too.
         let roomy = self.observed.nodes.iter().filter(|(id, facts)| {
-            facts.free_bytes.saturating_sub(weights.arriving_bytes.get(id).copied().unwrap_or(0)) / 2
-                > shard.facts.bytes
+            let free_bytes = facts.free_bytes.saturating_sub(weights.arriving_bytes.get(id).copied().unwrap_or(0));
+            !facts.refuses_replicas && free_bytes / 2 > shard.facts.bytes
         });
         roomy
             .map(|(id, _)| *id)

@@ -205,3 +205,51 @@ fn a_shard_does_not_split_by_itself_if_that_would_break_a_schedule() {
         assert_eq!(draft.split_warnings().concat().contains("schedule nightly"), is_broken);
     }
 }
+
+fn with_factor(mut draft: Draft, factor: u64) -> Draft {
+    let values = [("replication_factor".to_owned(), factor)].into();
+    draft.layout.settings.push(cirrus_proto::v1::ClusterSettings { values, ..Default::default() });
+    draft
+}
+
+#[test]
+fn the_catalog_survives_as_many_lost_nodes_as_the_data() {
+    let five = settled(with_factor(cluster(&["a", "a", "a", "b", "c"], 4), 5));
+    assert!(five.layout.shards.values().all(|shard| shard.voters.len() == 5), "{five:?}");
+    let three = settled(with_factor(five, 3));
+    assert!(three.layout.shards.values().all(|shard| shard.voters.len() == 3), "{three:?}");
+}
+
+#[test]
+fn the_plan_names_shards_that_no_node_has_space_for() {
+    let mut draft = joined(settled(cluster(&[""; 2], 2)), 3, "");
+    draft.observed.nodes.get_mut(&3).unwrap().free_bytes = 1000;
+    draft.observed.shards.get_mut(&2).unwrap().as_mut().unwrap().bytes = 1000;
+    let obstacles = settled(draft).plan().obstacles;
+    assert!(obstacles.len() == 1 && obstacles[0].contains("a further replica of shard 2"), "{obstacles:?}");
+}
+
+#[test]
+fn a_node_that_cannot_create_replicas_holds_up_no_repair() {
+    let mut draft = silent(joined(joined(settled(cluster(&[""; 3], 8)), 4, ""), 5, ""), 3, 600);
+    draft.advance();
+    assert!(draft.running().any(|moving| moving.to_node_id == 4));
+    draft.observed.nodes.get_mut(&4).unwrap().refuses_replicas = true;
+    let draft = settled(draft);
+    assert!(draft.layout.shards.values().all(|shard| shard.voters == [1, 2, 5]), "{draft:?}");
+    assert!(draft.plan().obstacles[0].contains("node 4 cannot store"));
+}
+
+#[test]
+fn a_drained_node_that_has_become_a_voter_is_no_longer_safe_to_stop() {
+    let mut draft = joined(settled(cluster(&[""; 3], 2)), 4, "");
+    draft.depart(Departure { node_id: 4, ..Departure::default() }).unwrap();
+    draft.advance();
+    assert_eq!(draft.state(4), NodeState::Drained);
+    draft.observed.shards.get_mut(&1).unwrap().as_mut().unwrap().voters = BTreeSet::from([1, 2, 4]);
+    draft.advance();
+    assert_eq!(draft.state(4), NodeState::Draining);
+    draft.observed.shards.get_mut(&1).unwrap().as_mut().unwrap().voters = BTreeSet::from([1, 2, 3]);
+    draft.advance();
+    assert_eq!(draft.state(4), NodeState::Drained);
+}

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_proto::feature_level;
 use cirrus_proto::internal::v1::StoredLayout;
 use cirrus_proto::settings::{self, REPLACE_AFTER_SECONDS, REPLICATION_FACTOR};
@@ -55,7 +56,12 @@ fn of_shards(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
     }
     let is_up = |id: &u64| status.node(*id).is_some_and(|node| node.reachable && !node.disk_failed);
     if let Some(shards) = those(&|shard| !shard.lost_voters.is_empty() || !shard.voters.iter().all(is_up)) {
-        warnings.push(format!("a replica of {shards} is missing: do not stop another node"));
+        warnings.push(format!("a replica is missing in {shards}: do not stop another node"));
+    }
+    let wanted = layout.replicas_wanted();
+    let is_short = |shard: &ShardStatus| (1..wanted).contains(&(shard.voters.len() + shard.lost_voters.len()));
+    if let Some(shards) = those(&|shard| shard.shard_id != CATALOG_SHARD && is_short(shard)) {
+        warnings.push(format!("there are fewer than {wanted} replicas of {shards}: see `cirrus cluster plan`"));
     }
     let staying = status.nodes.iter().filter(|node| !node.state().is_leaving()).count() as u64;
     let factor = layout.setting(&REPLICATION_FACTOR);
@@ -132,6 +138,12 @@ fn of_disk(node: &NodeStatus) -> Option<String> {
         return Some(format!("the disk of node {id} is nearly full: it stores no new data. {REMEDY}"));
     }
     let details = node.details.as_ref()?;
+    if !details.new_replica_problem.is_empty() {
+        let problem = &details.new_replica_problem;
+        return Some(format!(
+            "node {id} cannot create a replica ({problem}). Repair that, or `cirrus cluster drain {id}`"
+        ));
+    }
     if (1..DISK_FULL_IN_SECONDS_MIN).contains(&details.disk_full_in_seconds) {
         let hours = details.disk_full_in_seconds.div_ceil(3600);
         return Some(format!("the disk of node {id} will be full within {hours} h. {REMEDY}"));

@@ -20,9 +20,8 @@ use cirrus_proto::internal::v1::{
     Command, GreetRequest, GreetResponse, JoinRequest, JoinResponse, NodeIdentity, RegisterNode,
 };
 use cirrus_proto::{Failure, Reason, ShardMap, counted, feature_level};
-use cirrus_replication::{Node, WantedReplica};
+use cirrus_replication::Node;
 use futures::{StreamExt as _, TryStreamExt as _};
-use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::{founding, identity};
@@ -230,22 +229,6 @@ async fn joined_cluster(node: &Arc<ClusterNode>, joined: JoinResponse) -> Result
     node.belong(&cluster_id, shard_count);
     tracing::info!(cluster = cluster_id, "joined a cluster");
     Ok(())
-}
-
-/// Starts a replica of each shard whose leader has added this node and sends it entries.
-pub(crate) async fn begin_wanted(node: Arc<ClusterNode>, mut wanted: mpsc::Receiver<WantedReplica>) {
-    while let Some(replica) = wanted.recv().await {
-        let shard_id = replica.shard_id();
-        // An outdated node, which runs on an older copy of its data, must not take part. This has already been logged.
-        if node.replication.outdated().is_none()
-            && node.accepts_empty_replica(shard_id)
-            && let Err(failure) = node.replication.begin_replica(replica).await
-        {
-            tracing::error!(shard = shard_id, %failure, "a replica does not begin");
-            // Pause, since the leader repeats its request many times a second.
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
-    }
 }
 
 /// Registers in the catalog that this node has started, and at which address. First greets the nodes of `--join`: if the addresses of all

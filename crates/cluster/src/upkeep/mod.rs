@@ -6,6 +6,7 @@ mod founding;
 pub(crate) mod identity;
 pub(crate) mod layout;
 pub(crate) mod leftovers;
+pub(crate) mod new_replicas;
 pub(crate) mod placement;
 pub(crate) mod planner;
 pub(crate) mod removal;

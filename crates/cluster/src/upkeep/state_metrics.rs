@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_evaluator::catalog::CATALOG_SHARD;
 use metrics::Unit;
 
 use crate::node::ClusterNode;
@@ -15,7 +16,10 @@ pub(crate) fn describe() {
     metrics::describe_gauge!("cirrus_disk_size_bytes", Unit::Bytes, "Size of the disk with the node's data");
     metrics::describe_gauge!("cirrus_shard_has_leader", "Whether this node knows a leader of the shard");
     metrics::describe_gauge!("cirrus_replica_lag_entries", "On the leader: entries that the slowest voter lacks");
-    metrics::describe_gauge!("cirrus_shard_missing_replicas", "On the leader: voters that are down or lost their data");
+    metrics::describe_gauge!(
+        "cirrus_shard_missing_replicas",
+        "On the leader: voters that are down, lost, or not created"
+    );
     metrics::describe_counter!("cirrus_requests_rerouted_total", "Requests that reached a shard after its split");
     metrics::describe_counter!("cirrus_expired_total", "Values and sessions that were removed after they had expired");
     metrics::describe_gauge!(
@@ -63,5 +67,7 @@ fn record_health(node: &ClusterNode, shard_id: u32) {
         led.voters.iter().partition(|id| **id == node.config.node_id || node.replication.is_connected(**id));
     set("cirrus_shard_has_leader", node.leader_of(shard_id).leader.is_some().into());
     set("cirrus_replica_lag_entries", reached.into_iter().map(|id| led.lag(id)).max().unwrap_or(0));
-    set("cirrus_shard_missing_replicas", (down.len() + led.lost_voters.len()) as u64);
+    let counted = led.voters.len() + led.lost_voters.len();
+    let wanted = if counted == 0 || shard_id == CATALOG_SHARD { 0 } else { node.layout().replicas_wanted() };
+    set("cirrus_shard_missing_replicas", (down.len() + led.lost_voters.len() + wanted.saturating_sub(counted)) as u64);
 }

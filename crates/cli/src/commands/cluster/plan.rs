@@ -59,13 +59,17 @@ impl Change {
             }
             print(&self.plan)?;
         }
+        let mut obstacles = Vec::new();
         if options.waits() {
             if global.output == Format::Table && self.command.is_some() {
                 output::line(format!("Waiting for node {node_id} to start."))?;
             }
-            wait(global, client, |plan| self.pending(plan)).await?;
+            obstacles = wait(global, client, |plan| self.pending(plan)).await?.obstacles;
         }
         let result = match self.goal {
+            Some(NodeState::Active) if !obstacles.is_empty() => {
+                format!("Node {node_id} is active, but may not have its share of the data: {}.", obstacles.join("; "))
+            }
             Some(NodeState::Active) => format!("Node {node_id} is active, and has its share of the data."),
             Some(_) => format!("Node {node_id} is drained. It is safe to stop it."),
             None => format!("Node {node_id} is removed. Stop it if it still runs, and delete its data directory."),
@@ -109,12 +113,12 @@ pub(super) fn conclude(global: &Global, options: ChangeOptions, result: &str) ->
     }
 }
 
-/// Shows what `pending` returns, until that is `None`.
+/// Shows what `pending` returns, until that is `None`. Returns the last plan.
 pub(super) async fn wait(
     global: &Global,
     client: &Client,
     pending: impl Fn(&Plan) -> Result<Option<String>, CommandError>,
-) -> Result<(), CommandError> {
+) -> Result<Plan, CommandError> {
     let spinner = ProgressBar::new_spinner();
     let mut printed = Instant::now();
     let unwatched =
@@ -122,7 +126,7 @@ pub(super) async fn wait(
     loop {
         let answer = client.get_plan().await.map_err(|error| CommandError::from(error).map_message(unwatched))?;
         let plan = answer.plan.unwrap_or_default();
-        let Some(progress) = pending(&plan)? else { return Ok(()) };
+        let Some(progress) = pending(&plan)? else { return Ok(plan) };
         let progress = [vec![progress], plan.obstacles].concat().join("; ");
         if spinner.is_hidden() && global.output == Format::Table && printed.elapsed() >= LINE_INTERVAL {
             printed = Instant::now();
