@@ -20,6 +20,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Shard {{ $labels.shard }} lacks a replica. `cirrus cluster plan` shows why it is not rebuilt."
+      - alert: CirrusMovesPaused
+        expr: max by (job) (cirrus_moves_paused) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Moves are paused, so no dead node is replaced. Use `cirrus cluster resume`."
       - alert: CirrusReplicaBehind
         expr: max by (job, shard) (cirrus_replica_lag_entries) > 10000
         for: 5m

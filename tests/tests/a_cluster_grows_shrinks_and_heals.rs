@@ -7,6 +7,7 @@ use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::loose_node::LooseNode;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::{check_even, set};
+use cirrus_tests::replicas::verify;
 use cirrus_tests::steady_load::SteadyLoad;
 use cirrus_tests::wait::eventually;
 
@@ -150,6 +151,8 @@ async fn a_node_that_cannot_create_replicas_is_named_and_gets_none() -> TestResu
     for shard_id in [1, 2] {
         std::fs::write(cluster.data_directory(4)?.join(format!("shards/{shard_id}")), "not a directory")?;
     }
+    assert!(change(&cluster, &["remove", "3", "--no-wait"]).await?.contains("shut out for good"));
+    change(&cluster, &["remove", "3", "--cancel", "--no-wait"]).await?;
     change(&cluster, &["drain", "3", "--no-wait"]).await?;
     change(&cluster, &["resume"]).await?;
     wait_for_warning(&cluster, "node 4 cannot create a replica", true).await?;
@@ -187,6 +190,7 @@ async fn the_printed_command_line_starts_a_node_that_gets_its_zones_share() -> T
     let (cirrus, address) = (cluster.command_line(), spare.endpoint(1)?);
     let added = cirrus.json(&["cluster", "add", &address, "--zone", "b", "--no-wait"]).await?;
     assert_eq!(cirrus.json(&["cluster", "add", "other.example:7100", "--dry-run"]).await?["node_id"], 5);
+    assert!(cirrus.succeeds(&["cluster", "plan"]).await?.contains(&format!("Node 4 is expected at {address}")));
     let mut words: Vec<&str> = added["command"].as_str().context("a command")?.split(' ').skip(1).collect();
     // Another test may use the HTTP port.
     let http = words.iter().position(|word| *word == "--http-listen").context("an HTTP address")?;
@@ -220,5 +224,9 @@ async fn nobody_removes_a_node_past_the_planner_or_fills_the_layout() -> TestRes
     for text in ["only the catalog's leader", "an address has 200000 bytes"] {
         assert!(refusals.iter().any(|refusal| refusal.message().contains(text)), "{refusals:?}");
     }
+    let endless = verify(&cluster.client(false).await?, vec![1; 1000]).await.err().context("accepted")?;
+    assert!(endless.to_string().contains("has 1000 ids, and the limit is 2"), "{endless}");
+    let refusal = cluster.command_line().fails(&["cluster", "settings", "reset", "a\x1b[2J"]).await?;
+    assert!(!refusal.contains('\x1b'), "{refusal:?}");
     Ok(())
 }

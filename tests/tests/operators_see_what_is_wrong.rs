@@ -40,6 +40,7 @@ async fn a_limit_that_differs_is_named_and_one_setting_ends_the_difference() -> 
         assert!(node.put("large", vec![7; 1_500_001]).await.is_err_and(|error| error.message().contains("1500000")));
     }
     assert!(cirrus.fails(&["cluster", "settings", "set", "moves_max", "0"]).await?.contains("must be 1 to 64, not 0"));
+    assert_eq!(cirrus.succeeds(&["cluster", "settings", "get", "limits.value_bytes"]).await?, "1500000\n");
     assert_eq!(cirrus.json(&["cluster", "settings", "rollback", "0"]).await?["version"], 2);
     wait_for_warning(&cluster, WARNING, true).await?;
     Ok(())

@@ -248,6 +248,12 @@ async fn the_command_refuses_waits_and_cancels() -> TestResult {
     let cirrus = cluster.command_line();
     assert!(cirrus.fails(&["cluster", "split", "1"]).await?.contains("--accept-cross-shard"));
     assert!(cirrus.succeeds(&["cluster", "split", "1", "--accept-cross-shard"]).await?.contains("has 2 data shards"));
+    eventually("a key of the upper half is in the new shard", async || {
+        let found = cirrus.json(&["cluster", "locate", "foo"]).await?;
+        ensure!(found["slot"] == 12182 && found["shard_id"] == 2, "{found}");
+        Ok(())
+    })
+    .await?;
     for (argument, refusal) in
         [("--to=1", "cannot be merged"), ("--to=1025", "2 to 1024, not 1025"), ("3", "1 to 2, not 3")]
     {

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use crate::forward::Forwarder;
 use crate::routing::LeaderHints;
+use crate::survey::SharedSurveys;
 use crate::upkeep::layout::KnownLayout;
 use crate::upkeep::new_replicas::NewReplicaFailures;
 use crate::upkeep::split_reasons::SplitReasons;
@@ -94,6 +95,7 @@ pub struct ClusterNode {
     pub(crate) hashing: Semaphore,
     /// Locked while a plan is computed for a request, so that such requests use at most one processor.
     pub(crate) forecasting: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) surveys: SharedSurveys,
     pub(crate) hints: LeaderHints,
     pub(crate) limits: CurrentLimits,
     pub(crate) layout: parking_lot::RwLock<KnownLayout>,

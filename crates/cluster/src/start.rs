@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use crate::forward::Forwarder;
 use crate::node::{ClusterNode, NodeConfig};
 use crate::routing::LeaderHints;
+use crate::survey::SharedSurveys;
 use crate::upkeep::{bootstrap, identity, placement, schedule_metrics, schedule_runner, state_metrics, sweep};
 use crate::upkeep::{layout, leftovers, new_replicas, planner, removal, split_reasons, trends};
 
@@ -109,6 +110,7 @@ impl ClusterNode {
             waits_for: parking_lot::Mutex::default(),
             hashing: Semaphore::new(1),
             forecasting: Arc::default(),
+            surveys: SharedSurveys::default(),
             hints: LeaderHints::default(),
             limits,
             layout: parking_lot::RwLock::default(),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cirrus_evaluator::catalog::CATALOG_SHARD;
@@ -22,7 +23,26 @@ pub(crate) struct Survey {
     others: BTreeMap<u64, StatusResponse>,
 }
 
+/// The surveys for clients' requests. They run one at a time, so that a flood of requests cannot keep all nodes busy.
+#[derive(Default)]
+pub(crate) struct SharedSurveys {
+    begun: AtomicU64,
+    /// The last survey, and how many had begun before it.
+    last: tokio::sync::Mutex<Option<(u64, Arc<Survey>)>>,
+}
+
 impl ClusterNode {
+    /// Returns a survey that begins after this call. All callers that wait at the same time get the same one.
+    pub(crate) async fn shared_survey(&self) -> Arc<Survey> {
+        let too_old = self.surveys.begun.load(Ordering::SeqCst);
+        let mut last = self.surveys.last.lock().await;
+        if let Some((_, survey)) = last.as_ref().filter(|(number, _)| *number >= too_old) {
+            return survey.clone();
+        }
+        let number = self.surveys.begun.fetch_add(1, Ordering::SeqCst);
+        last.insert((number, Arc::new(self.survey().await))).1.clone()
+    }
+
     /// Asks every node to which this one has a link.
     pub(crate) async fn survey(&self) -> Survey {
         let linked = self.members().into_values().filter(|node| self.replication.is_connected(node.node_id));

@@ -96,7 +96,8 @@ pub static ALL: [Definition; 9] = [
 pub fn find(name: &str) -> Result<&'static Definition, Failure> {
     ALL.iter().find(|setting| setting.name == name).ok_or_else(|| {
         let names = ALL.each_ref().map(|setting| setting.name).join(", ");
-        Failure::invalid_field("name", format!("there is no setting \"{name:.64}\"; the settings are {names}"))
+        let name = format!("{name:.64}");
+        Failure::invalid_field("name", format!("there is no setting {name:?}; the settings are {names}"))
     })
 }
 

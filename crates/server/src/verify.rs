@@ -77,6 +77,10 @@ impl Verifications {
         let last = self.edge.node.shard_map()?.shard_count();
         let shard_ids: Vec<u32> = match &request.shard_ids[..] {
             [] => (cirrus_evaluator::catalog::CATALOG_SHARD..=last).collect(),
+            some if some.len() > last as usize + 1 => {
+                let problem = format!("has {} ids, and the limit is {}, the number of shards", some.len(), last + 1);
+                return Err(Failure::invalid_field("shard_ids", problem));
+            }
             some => some.to_vec(),
         };
         if let Some(unknown) = shard_ids.iter().find(|asked| **asked > last) {

@@ -23,6 +23,9 @@ pub(crate) enum ClusterCommand {
     Remove {
         /// The node's id.
         node: u64,
+        /// Make the node active again, unless its removal is complete.
+        #[arg(long, conflicts_with = "accept_fewer_replicas")]
+        cancel: bool,
         /// Go on even if the remaining nodes are too few for the replication factor.
         #[arg(long)]
         accept_fewer_replicas: bool,
@@ -46,6 +49,11 @@ pub(crate) enum ClusterCommand {
         /// Wait until nothing is left to move or to split.
         #[arg(long)]
         wait: bool,
+    },
+    /// Show a key's slot and shard, and the nodes that hold it.
+    Locate {
+        /// The key. A user's databases are where the key `{USER}` is.
+        key: std::ffi::OsString,
     },
     /// Show what has happened to nodes, replicas and settings.
     Events {
@@ -126,6 +134,8 @@ pub(crate) struct AddArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SettingsCommand {
+    /// Print the value of one setting.
+    Get { name: String },
     /// Change a setting on all nodes.
     Set { name: String, value: u64 },
     /// Give a setting its default again.

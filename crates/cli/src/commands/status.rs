@@ -75,7 +75,7 @@ fn print(status: &StatusResponse) -> io::Result<()> {
     output::print_table(&nodes)?;
     output::line("")?;
     let mut shards =
-        output::table(["SHARD", "SLOTS", "LEADER", "TERM", "VOTERS", "LEARNERS", "ROLE", "APPLIED", "LAST", "DISK"]);
+        output::table(["SHARD", "SLOTS", "LEADER", "TERM", "VOTERS", "LEARNERS", "ROLE", "APPLIED", "LAST", "DATA"]);
     for shard in &status.shards {
         shards.add_row(shard_row(shard));
     }
@@ -126,14 +126,14 @@ fn shard_row(shard: &ShardStatus) -> [String; 10] {
         shard.term.to_string(),
         node_ids(&shard.voters),
         node_ids(&shard.learners),
-        shard.role.clone(),
+        if shard.role == "none" { "-" } else { &shard.role }.to_owned(),
         shard.applied_index.to_string(),
         shard.last_log_index.to_string(),
-        size(shard.state_disk_bytes),
+        size(shard.state_disk_bytes.saturating_add(shard.state_memory_bytes)),
     ]
 }
 
-fn node_ids(ids: &[u64]) -> String {
+pub(super) fn node_ids(ids: &[u64]) -> String {
     if ids.is_empty() {
         return "-".to_owned();
     }

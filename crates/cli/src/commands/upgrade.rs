@@ -26,9 +26,12 @@ pub(crate) async fn run(global: &Global, command: UpgradeCommand) -> Outcome {
         UpgradeCommand::Check => {
             let nodes = Nodes::ask(&client).await?;
             let problems = nodes.problems();
-            let way_back = match nodes.feature_level() < feature_level::MAX {
-                true => " Add --preserve-downgrade, or the old version cannot return once the last node is upgraded.",
-                false => "",
+            let way_back = match (nodes.feature_level() < feature_level::MAX, nodes.preserves_downgrade()) {
+                (true, true) => " Keep --preserve-downgrade at every start, until you run `cirrus upgrade finalize`.",
+                (true, false) => {
+                    " Add --preserve-downgrade, or the old version cannot return once the last node is upgraded."
+                }
+                (false, _) => "",
             };
             let (text, code) = match problems.is_empty() {
                 true => (format!("You can restart one node with version {VERSION} now.{way_back}"), ExitCode::SUCCESS),
@@ -79,6 +82,10 @@ impl Nodes {
 
     fn feature_level(&self) -> u32 {
         self.answers().map(|answer| answer.feature_level).max().unwrap_or(0)
+    }
+
+    fn preserves_downgrade(&self) -> bool {
+        self.0.iter().flat_map(|(node, _)| &node.details).any(|details| details.preserve_downgrade)
     }
 
     /// Returns the reasons not to restart a node with this program now.
@@ -148,7 +155,7 @@ impl Nodes {
         let step = match self.feature_level() >= feature_level::MAX {
             true if details().any(|details| details.version != VERSION) => "Not all nodes run this program's version.",
             true => "The upgrade is complete.",
-            false if details().any(|details| details.preserve_downgrade) => {
+            false if self.preserves_downgrade() => {
                 "The old version can still return. To give that up and switch on the new features: `cirrus upgrade finalize`."
             }
             false => "The level rises within seconds.",

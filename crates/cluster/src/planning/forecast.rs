@@ -53,6 +53,7 @@ impl Draft {
                 .filter(|(_, facts)| !facts.has_answered())
                 .map(|(id, _)| *id)
                 .collect(),
+            expected_nodes: self.layout.expected_nodes.clone(),
             incomplete: self.leaderless().is_some(),
         }
     }

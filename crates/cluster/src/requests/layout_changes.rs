@@ -3,6 +3,7 @@
 //! Any node may compute a change. The catalog accepts it only if the layout is still the one on which it was based. Two operators therefore
 //! cannot each remove a node that the other one counts on.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
@@ -110,9 +111,9 @@ impl ClusterNode {
 
     /// Surveys the nodes, and waits until this node's layout includes every change that the catalog's leader has acknowledged. If the
     /// catalog has no leader, the layout stays as it is, so that operators can still look at it.
-    pub(super) async fn catch_up(&self, deadline: Instant) -> Result<Survey, Failure> {
+    pub(super) async fn catch_up(&self, deadline: Instant) -> Result<Arc<Survey>, Failure> {
         self.check_speaks_for_cluster()?;
-        let survey = self.survey().await;
+        let survey = self.shared_survey().await;
         let shard = self.replication.shard(CATALOG_SHARD).ok_or_else(no_catalog)?;
         if let Some(led) = survey.led(CATALOG_SHARD) {
             shard.wait_applied(led.applied_index, deadline).await?;

@@ -1,5 +1,7 @@
 //! Operators' requests to add, drain and remove nodes, to split shards, and to see or pause the moves.
 
+use std::collections::BTreeSet;
+
 use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
 use cirrus_proto::v1::{
     AddNodeRequest, AddNodeResponse, DrainNodeRequest, DrainNodeResponse, GetPlanRequest, GetPlanResponse,
@@ -13,7 +15,7 @@ use crate::node::ClusterNode;
 use crate::planning::{Departure, Draft, NodeFacts, check_zone};
 use crate::upkeep::bootstrap::ADDRESS_BYTES_MAX;
 
-/// Maximum number of ids that are reserved for nodes which have not joined. Beyond it, a further node takes over the highest one.
+/// Maximum number of ids that are reserved for nodes which have not joined. Beyond it, the lowest reservation is dropped.
 pub(super) const EXPECTED_NODES_MAX: usize = 64;
 
 impl ClusterNode {
@@ -33,7 +35,7 @@ impl ClusterNode {
             let join = running.iter().map(|node| node.address.clone()).collect();
             let node_id = match running.iter().find(|node| node.address == address) {
                 Some(node) => node.node_id,
-                None => reserve_id(draft, &address)?,
+                None => reserve_id(draft, &address),
             };
             let mut observed = draft.observed.clone();
             observed.nodes.entry(node_id).or_insert_with(|| NodeFacts::fresh(&zone));
@@ -47,8 +49,8 @@ impl ClusterNode {
         if let Some(shard) = self.replication.shard(CATALOG_SHARD)
             && catalog::cluster(&shard.view())?.is_some_and(|cluster| cluster.closed)
         {
-            let text = "this cluster was created by `serve` without --node-id, and nobody can join it. One that grows begins with \
-                        --node-id 1 --expect 1";
+            let text = "this cluster was created by `serve` without --node-id, and nobody can join it. Create one that can grow, \
+                        with --node-id 1 --expect 1 and an empty directory. `cirrus scan -o json | cirrus import json -` copies keys to it";
             return Err(Failure::new(Reason::NodeConflict, text));
         }
         Ok(())
@@ -134,27 +136,24 @@ impl ClusterNode {
     }
 }
 
-fn reserve_id(draft: &mut Draft, address: &str) -> Result<u64, Failure> {
+fn reserve_id(draft: &mut Draft, address: &str) -> u64 {
     let layout = &mut draft.layout;
     if let Some((node_id, _)) = layout.expected_nodes.iter().find(|(_, expected)| *expected == address) {
-        return Ok(*node_id);
+        return *node_id;
+    }
+    let taken: BTreeSet<u64> =
+        layout.nodes.keys().chain(&layout.removed_node_ids).chain(layout.expected_nodes.keys()).copied().collect();
+    // If somebody has taken the highest possible id, begin again at the lowest.
+    let mut node_id = taken.last().and_then(|highest| highest.checked_add(1)).unwrap_or(1);
+    while taken.contains(&node_id) {
+        node_id += 1;
     }
     if layout.expected_nodes.len() >= EXPECTED_NODES_MAX {
-        layout.expected_nodes.pop_last();
+        layout.expected_nodes.pop_first();
     }
-    let highest = layout.nodes.keys().chain(&layout.removed_node_ids).max();
-    let node_id = (*highest.unwrap_or(&0)..=u64::MAX)
-        .skip(1)
-        .find(|id| !layout.expected_nodes.contains_key(id))
-        .ok_or_else(|| {
-            Failure::new(
-                Reason::ChangeRefused,
-                "the highest possible id is taken: start the node with an unused id and --join",
-            )
-        })?;
     layout.expected_nodes.insert(node_id, address.to_owned());
     draft.events.push(format!("node {node_id} is expected at {address}"));
-    Ok(node_id)
+    node_id
 }
 
 /// Accepts only plain names, since the address becomes part of a command line.
@@ -168,6 +167,27 @@ pub(super) fn check_address(address: &str) -> Result<(), String> {
     match address.rsplit_once(':') {
         Some(("0.0.0.0" | "[::]", _)) => Err(format!("other nodes cannot reach {address}: name the machine")),
         Some((host, port)) if is_host(host) && port.parse::<std::num::NonZeroU16>().is_ok() => Ok(()),
-        _ => Err(format!("{address:?} does not have the form host:port")),
+        _ => Err(format!("{address:?} does not have the form host:port, with a port from 1 to 65535")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cirrus_proto::internal::v1::StoredLayout;
+
+    use super::*;
+    use crate::planning::Observed;
+
+    #[test]
+    fn each_new_address_gets_an_id_of_its_own() {
+        let mut draft = Draft::new(StoredLayout::default(), Observed::default());
+        let ids: Vec<u64> = (1..=100).map(|port| reserve_id(&mut draft, &format!("host:{port}"))).collect();
+        assert_eq!((ids, draft.layout.expected_nodes.len()), (Vec::from_iter(1..=100), EXPECTED_NODES_MAX));
+    }
+
+    #[test]
+    fn nodes_can_be_added_after_one_with_the_highest_id() {
+        let layout = StoredLayout { removed_node_ids: vec![1, u64::MAX], ..StoredLayout::default() };
+        assert_eq!(reserve_id(&mut Draft::new(layout, Observed::default()), "host:1"), 2);
     }
 }

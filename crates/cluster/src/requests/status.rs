@@ -89,7 +89,7 @@ impl ClusterNode {
             StatusScope::Unspecified => self.status(),
             StatusScope::Node => self.detailed_status(),
             StatusScope::Cluster => {
-                let (survey, layout) = (self.survey().await, self.layout());
+                let (survey, layout) = (self.shared_survey().await, self.layout());
                 let status = survey.merged();
                 let of_splits = Draft::new((*layout).clone(), self.observe(&survey)).split_warnings();
                 StatusResponse { warnings: [warnings(&status, &layout), of_splits].concat(), ..status }

@@ -52,10 +52,11 @@ fn of_shards(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
     };
     let mut warnings = Vec::new();
     if let Some(shards) = those(&|shard| shard.leader_node_id == 0) {
-        warnings.push(format!("there is no leader for {shards}: if nodes are down, start them"));
+        warnings.push(format!("there is no leader for {shards}, so requests fail: if nodes are down, start them"));
     }
     let is_up = |id: &u64| status.node(*id).is_some_and(|node| node.reachable && !node.disk_failed);
-    if let Some(shards) = those(&|shard| !shard.lost_voters.is_empty() || !shard.voters.iter().all(is_up)) {
+    let is_weakened = |shard: &ShardStatus| !shard.lost_voters.is_empty() || !shard.voters.iter().all(is_up);
+    if let Some(shards) = those(&|shard| shard.leader_node_id != 0 && is_weakened(shard)) {
         warnings.push(format!("a replica is missing in {shards}: do not stop another node"));
     }
     let wanted = layout.replicas_wanted();
@@ -65,8 +66,8 @@ fn of_shards(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
     }
     let staying = status.nodes.iter().filter(|node| !node.state().is_leaving()).count() as u64;
     let factor = layout.setting(&REPLICATION_FACTOR);
-    // Whoever runs a single node knows that it has no replicas.
-    if status.nodes.len() > 1 && staying < factor {
+    // Whoever has only ever run a single node knows that it has no replicas.
+    if status.nodes.len() + layout.removed_node_ids.len() > 1 && staying < factor {
         warnings.push(format!("the shards have at most {staying} of {factor} replicas: `cirrus cluster add`"));
     }
     for shard in status.shards.iter().filter(|shard| !shard.problem.is_empty()) {
@@ -81,9 +82,15 @@ fn of_shards(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
 fn of_presence(node: &NodeStatus, status: &StatusResponse, layout: &StoredLayout) -> Option<String> {
     let usable = status.nodes.iter().filter(|node| node.reachable && node.state() == NodeState::Active).count() as u64;
     let id = node.node_id;
+    let is_needed = || status.shards.iter().any(|shard| shard.leader_node_id == 0 && shard.voters.contains(&id));
     Some(match &node.details {
         _ if !node.refusal.is_empty() => {
             format!("node {id} refuses node {}: {}", status.answering_node_id, node.refusal)
+        }
+        None if is_needed() => {
+            format!(
+                "node {id} does not answer: start it with its data. No node can be replaced in a shard without a leader"
+            )
         }
         None if status.feature_level < feature_level::LAYOUT => format!(
             "node {id} does not answer: start it. If it is gone, start an empty node with --node-id {id} and --join"
@@ -190,6 +197,24 @@ mod tests {
     use cirrus_proto::v1::NodeDetails;
 
     use super::*;
+
+    #[test]
+    fn nobody_is_advised_to_replace_a_node_that_a_majority_needs() {
+        let nodes = (1..=3).map(|node_id| NodeStatus { node_id, ..Default::default() }).collect();
+        let shards = vec![ShardStatus { voters: vec![1, 2, 3], ..Default::default() }];
+        let status = StatusResponse { answering_node_id: 1, feature_level: 2, nodes, shards, ..Default::default() };
+        let found = warnings(&status, &StoredLayout::default()).join("\n");
+        assert!(found.contains("node 2 does not answer: start it with its data") && !found.contains("`"), "{found}");
+    }
+
+    #[test]
+    fn the_last_node_of_several_is_reported_as_the_only_copy() {
+        let nodes = vec![NodeStatus { node_id: 1, details: Some(NodeDetails::default()), ..Default::default() }];
+        let status = StatusResponse { answering_node_id: 1, nodes, ..Default::default() };
+        assert_eq!(warnings(&status, &StoredLayout::default()), [""; 0]);
+        let found = warnings(&status, &StoredLayout { removed_node_ids: vec![2], ..Default::default() });
+        assert!(found.concat().contains("at most 1 of 3 replicas"), "{found:?}");
+    }
 
     #[test]
     fn the_wrong_clock_is_named_even_if_it_is_the_answering_nodes() {

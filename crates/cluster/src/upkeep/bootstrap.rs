@@ -189,12 +189,16 @@ async fn found_with(
 
 fn greeted(node: Option<cirrus_proto::internal::v1::MemberNode>) -> Result<Node, Failure> {
     let node = node.ok_or_else(|| Failure::invalid_field("node", "is missing"))?;
-    let longest = node.address.len().max(node.http_address.len());
-    if longest > ADDRESS_BYTES_MAX {
-        return Err(Failure::invalid_field(
-            "address",
-            format!("has {longest} bytes, the limit is {ADDRESS_BYTES_MAX}"),
-        ));
+    for (field, address) in [("address", &node.address), ("http_address", &node.http_address)] {
+        if address.len() > ADDRESS_BYTES_MAX {
+            return Err(Failure::invalid_field(
+                field,
+                format!("has {} bytes, the limit is {ADDRESS_BYTES_MAX}", address.len()),
+            ));
+        }
+        if address.contains(char::is_control) {
+            return Err(Failure::invalid_field(field, format!("{address:?} contains a control character")));
+        }
     }
     Node::try_from(node).map_err(|error| Failure::invalid_field("node", error.to_string()))
 }

@@ -14,6 +14,12 @@ const TICK: Duration = Duration::from_secs(5);
 /// Describes the metrics of this module.
 pub(crate) fn describe() {
     metrics::describe_gauge!("cirrus_disk_size_bytes", Unit::Bytes, "Size of the disk with the node's data");
+    metrics::describe_gauge!("cirrus_build_info", "Always 1; the label is the node's version");
+    metrics::describe_gauge!("cirrus_feature_level", "The cluster's feature level");
+    metrics::describe_gauge!("cirrus_moves_paused", "Whether an operator has paused moves and splits");
+    metrics::describe_gauge!("cirrus_moves_running", "Replicas that are being moved in the whole cluster");
+    metrics::describe_gauge!("cirrus_shard_is_leader", "Whether this node leads the shard");
+    metrics::describe_gauge!("cirrus_shard_term", "The shard's term, which grows with every election");
     metrics::describe_gauge!("cirrus_shard_has_leader", "Whether this node knows a leader of the shard");
     metrics::describe_gauge!("cirrus_replica_lag_entries", "On the leader: entries that the slowest voter lacks");
     metrics::describe_gauge!(
@@ -35,7 +41,9 @@ pub(crate) fn describe() {
 pub(crate) async fn run(node: Arc<ClusterNode>) {
     let mut recorded = HashSet::new();
     let disk_wait = metrics::gauge!("cirrus_disk_wait_seconds");
+    metrics::gauge!("cirrus_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1);
     loop {
+        record_layout(&node);
         disk_wait.set(node.replication.disk().wait.as_secs_f64());
         let mut here = HashSet::new();
         for (shard_id, shard) in node.replication.shards() {
@@ -59,13 +67,23 @@ fn record(shard_id: u32, disk_bytes: u64, memory_bytes: u64) {
     metrics::gauge!("cirrus_state_memory_bytes", "shard" => shard_id.to_string()).set(memory_bytes as f64);
 }
 
+fn record_layout(node: &ClusterNode) {
+    let layout = node.layout();
+    metrics::gauge!("cirrus_feature_level").set(node.replication.feature_level());
+    metrics::gauge!("cirrus_moves_paused").set(u8::from(layout.paused));
+    metrics::gauge!("cirrus_moves_running").set(layout.shards.values().flat_map(|shard| &shard.moving).count() as f64);
+}
+
 fn record_health(node: &ClusterNode, shard_id: u32) {
     let set = |name: &'static str, value: u64| metrics::gauge!(name, "shard" => shard_id.to_string()).set(value as f64);
     let led =
         node.replication.shard(shard_id).filter(|shard| shard.leads()).map(|shard| shard.report()).unwrap_or_default();
     let (reached, down): (Vec<u64>, Vec<u64>) =
         led.voters.iter().partition(|id| **id == node.config.node_id || node.replication.is_connected(**id));
-    set("cirrus_shard_has_leader", node.leader_of(shard_id).leader.is_some().into());
+    let view = node.leader_of(shard_id);
+    set("cirrus_shard_has_leader", view.leader.is_some().into());
+    set("cirrus_shard_is_leader", view.is_here.into());
+    set("cirrus_shard_term", view.term);
     set("cirrus_replica_lag_entries", reached.into_iter().map(|id| led.lag(id)).max().unwrap_or(0));
     let counted = led.voters.len() + led.lost_voters.len();
     let wanted = if counted == 0 || shard_id == CATALOG_SHARD { 0 } else { node.layout().replicas_wanted() };

@@ -7,18 +7,21 @@ mod split;
 
 use std::process::ExitCode;
 
-use cirrus_client::v1::{DrainNodeRequest, NodeState, PauseMovesRequest, RemoveNodeRequest};
+use cirrus_client::v1::{DrainNodeRequest, NodeState, PauseMovesRequest, RemoveNodeRequest, ShardStatus};
+use cirrus_proto::routing::slot;
 use serde_json::{Value, json};
 
 use self::plan::Change;
-use super::{Outcome, verify};
+use super::{Outcome, status, verify};
 use crate::arguments::{ChangeOptions, ClusterCommand, Format, Global};
+use crate::failure::CommandError;
 use crate::output;
 
 pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
     match command {
         ClusterCommand::Add(args) => add::run(global, args).await,
-        ClusterCommand::Drain { node, cancel, accept_fewer_replicas, options } => {
+        ClusterCommand::Drain { node, cancel, accept_fewer_replicas, options }
+        | ClusterCommand::Remove { node, cancel: cancel @ true, accept_fewer_replicas, options } => {
             drain(
                 global,
                 DrainNodeRequest { node_id: node, dry_run: options.dry_run, accept_fewer_replicas, cancel },
@@ -26,7 +29,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
             )
             .await
         }
-        ClusterCommand::Remove { node, accept_fewer_replicas, options } => {
+        ClusterCommand::Remove { node, cancel: false, accept_fewer_replicas, options } => {
             remove(global, RemoveNodeRequest { node_id: node, accept_fewer_replicas, ..Default::default() }, options)
                 .await
         }
@@ -40,6 +43,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
         }
         ClusterCommand::Split(args) => split::run(global, args).await,
         ClusterCommand::Plan { wait } => plan::run(global, wait).await,
+        ClusterCommand::Locate { key } => locate(global, key.as_encoded_bytes()).await,
         ClusterCommand::Events { limit } => events(global, limit).await,
         ClusterCommand::Pause => pause(global, false).await,
         ClusterCommand::Resume => pause(global, true).await,
@@ -60,6 +64,23 @@ async fn remove(global: &Global, request: RemoveNodeRequest, options: ChangeOpti
     let plan =
         client.remove_node(RemoveNodeRequest { dry_run: options.dry_run, ..request }).await?.plan.unwrap_or_default();
     Change { node_id: request.node_id, goal: None, plan, command: None }.follow(global, &client, options).await
+}
+
+async fn locate(global: &Global, key: &[u8]) -> Outcome {
+    let (shards, slot) = (global.client().await?.status().await?.shards, slot(key));
+    let shard = shards.iter().find(|shard| shard.slots.iter().any(|slots| slots.has_key(key)));
+    let ShardStatus { shard_id, leader_node_id, voters, .. } =
+        shard.ok_or_else(|| CommandError::local("the node does not know the cluster's shards yet"))?;
+    if global.output == Format::Json {
+        output::json(
+            &json!({ "slot": slot, "shard_id": shard_id, "leader_node_id": leader_node_id, "voters": voters }),
+        )?;
+    } else {
+        let leader = if *leader_node_id == 0 { "none".to_owned() } else { leader_node_id.to_string() };
+        let row = [slot.to_string(), shard_id.to_string(), leader, status::node_ids(voters)];
+        output::print_table(output::table(["SLOT", "SHARD", "LEADER", "VOTERS"]).add_row(row))?;
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn events(global: &Global, limit: usize) -> Outcome {

@@ -58,6 +58,11 @@ impl Change {
                 output::line(format!("Start node {node_id} with an empty data directory:\n\n  {command}\n"))?;
             }
             print(&self.plan)?;
+            if self.goal.is_none() {
+                output::line(format!(
+                    "In the end, node {node_id} is shut out for good, and its id cannot be used again."
+                ))?;
+            }
         }
         let mut obstacles = Vec::new();
         if options.waits() {
@@ -120,16 +125,17 @@ pub(super) async fn wait(
     pending: impl Fn(&Plan) -> Result<Option<String>, CommandError>,
 ) -> Result<Plan, CommandError> {
     let spinner = ProgressBar::new_spinner();
-    let mut printed = Instant::now();
+    let (mut printed, mut printed_obstacles) = (Instant::now(), Vec::new());
     let unwatched =
         |message| format!("{message}. The cluster goes on by itself: `cirrus cluster plan --wait` follows it");
     loop {
         let answer = client.get_plan().await.map_err(|error| CommandError::from(error).map_message(unwatched))?;
         let plan = answer.plan.unwrap_or_default();
         let Some(progress) = pending(&plan)? else { return Ok(plan) };
-        let progress = [vec![progress], plan.obstacles].concat().join("; ");
-        if spinner.is_hidden() && global.output == Format::Table && printed.elapsed() >= LINE_INTERVAL {
-            printed = Instant::now();
+        let progress = [&[progress][..], &plan.obstacles].concat().join("; ");
+        let is_due = printed.elapsed() >= LINE_INTERVAL || plan.obstacles != printed_obstacles;
+        if spinner.is_hidden() && global.output == Format::Table && is_due {
+            (printed, printed_obstacles) = (Instant::now(), plan.obstacles);
             output::explain(&progress);
         }
         spinner.set_message(progress);
@@ -185,6 +191,12 @@ pub(super) fn print(plan: &Plan) -> io::Result<()> {
         true => output::line("No moves are planned.")?,
         false => output::line(format!("{}.", remaining(plan)))?,
     }
+    for (node_id, address) in &plan.expected_nodes {
+        output::line(format!(
+            "Node {node_id} is expected at {}, and has not joined yet.",
+            output::on_one_line(address)
+        ))?;
+    }
     plan.obstacles.iter().try_for_each(|obstacle| output::line(format!("warning: {obstacle}")))
 }
 
@@ -209,5 +221,5 @@ pub(super) fn object(plan: &Plan) -> Value {
         })
     });
     let (moves, splits) = (moves.collect::<Value>(), splits.collect::<Value>());
-    json!({ "moves": moves, "splits": splits, "seconds_left": plan.seconds_left, "obstacles": plan.obstacles })
+    json!({ "moves": moves, "splits": splits, "seconds_left": plan.seconds_left, "obstacles": plan.obstacles, "expected_nodes": plan.expected_nodes })
 }

@@ -5,11 +5,12 @@ use std::process::ExitCode;
 
 use cirrus_client::v1::change_settings_request::Change;
 use cirrus_client::v1::{ChangeSettingsRequest, ClusterSettings, Setting};
-use cirrus_proto::settings::{ALL, Definition};
+use cirrus_proto::settings::{ALL, Definition, find};
 use serde_json::{Map, Value, json};
 
 use crate::arguments::{Format, Global, SettingsCommand};
 use crate::commands::Outcome;
+use crate::failure::CommandError;
 use crate::output;
 
 pub(super) async fn run(global: &Global, command: Option<SettingsCommand>) -> Outcome {
@@ -17,6 +18,15 @@ pub(super) async fn run(global: &Global, command: Option<SettingsCommand>) -> Ou
     let change = async |change| client.change_settings(ChangeSettingsRequest { change: Some(change) }).await;
     let current = match command {
         None => client.get_settings().await?.versions.pop(),
+        Some(SettingsCommand::Get { name }) => {
+            let setting = find(&name).map_err(|failure| CommandError::local(failure.message))?;
+            let value = value(&client.get_settings().await?.versions.pop().unwrap_or_default(), setting);
+            match global.output {
+                Format::Json => output::json(&json!({ "name": name, "value": value }))?,
+                Format::Table => output::line(text(value))?,
+            }
+            return Ok(ExitCode::SUCCESS);
+        }
         Some(SettingsCommand::Set { name, value }) => change(Change::Set(Setting { name, value })).await?.settings,
         Some(SettingsCommand::Reset { name }) => change(Change::Reset(name)).await?.settings,
         Some(SettingsCommand::Rollback { version }) => change(Change::RollbackTo(version)).await?.settings,
@@ -33,6 +43,10 @@ fn value(settings: &ClusterSettings, setting: &Definition) -> Option<u64> {
     settings.values.get(setting.name).copied().or(setting.default)
 }
 
+fn text(value: Option<u64>) -> String {
+    value.map_or("per node".to_owned(), |value| value.to_string())
+}
+
 fn object(settings: &ClusterSettings) -> Value {
     let values: Map<String, Value> =
         ALL.iter().map(|setting| (setting.name.to_owned(), json!(value(settings, setting)))).collect();
@@ -43,12 +57,20 @@ fn print(settings: &ClusterSettings, format: Format) -> io::Result<()> {
     if format == Format::Json {
         return output::json(&object(settings));
     }
-    let text = |value: Option<u64>| value.map_or("per node".to_owned(), |value| value.to_string());
     let row = |setting: &Definition| {
-        [setting.name.to_owned(), text(value(settings, setting)), text(setting.default), setting.meaning.to_owned()]
+        let range = format!("{}-{}", setting.range.start(), setting.range.end());
+        [
+            setting.name.to_owned(),
+            text(value(settings, setting)),
+            text(setting.default),
+            range,
+            setting.meaning.to_owned(),
+        ]
     };
     output::line(format!("version {}", settings.version))?;
-    output::print_table(output::table(["SETTING", "VALUE", "DEFAULT", "MEANING"]).add_rows(ALL.iter().map(row)))
+    output::print_table(
+        output::table(["SETTING", "VALUE", "DEFAULT", "RANGE", "MEANING"]).add_rows(ALL.iter().map(row)),
+    )
 }
 
 fn print_history(versions: &[ClusterSettings], format: Format) -> io::Result<()> {
