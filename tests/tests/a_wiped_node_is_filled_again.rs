@@ -8,6 +8,7 @@ use anyhow::ensure;
 use cirrus_client::Client;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::placement::check_replicated;
 use cirrus_tests::wait::eventually;
 use cirrus_tests::writers::Writers;
 
@@ -85,5 +86,40 @@ async fn two_wiped_nodes_never_make_a_quorum_that_has_forgotten() -> TestResult 
     tokio::time::sleep(Duration::from_secs(3)).await;
     let stale = cluster.node(1)?.get("key", cirrus_proto::v1::ReadConsistency::Stale).await?;
     assert_eq!(stale.value, "kept", "the last copy is left alone");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_that_a_shard_needs_is_not_given_up_while_a_disk_is_unmounted() -> TestResult {
+    let mut cluster = TestCluster::start(ClusterOptions { shards: 1, ..ClusterOptions::default() }).await?;
+    // With five nodes, the catalog keeps its majority, and could admit the two empty nodes.
+    cluster.add_node(4, &[]).await?;
+    cluster.add_node(5, &[]).await?;
+    let client = cluster.client(true).await?;
+    let status = eventually("nothing moves", async || check_replicated(&client, &[1, 2, 3, 4, 5]).await).await?;
+    client.put("key", "kept").await?;
+    let mut disks = Vec::new();
+    for &node_id in &status.shards[1].voters[1..] {
+        cluster.kill9(node_id).await?;
+        let mount = cluster.data_directory(node_id)?.to_owned();
+        std::fs::rename(&mount, mount.with_extension("disk"))?;
+        disks.push((node_id, mount));
+    }
+    for (node_id, mount) in &disks {
+        cluster.start_again(*node_id)?;
+        eventually("the node is refused", async || {
+            let (_, why) = cluster.http_get(*node_id, "/readyz").await?;
+            ensure!(why.contains("no majority in shard 1. Mount its disk"), "{why}");
+            Ok(())
+        })
+        .await?;
+        cluster.kill9(*node_id).await?;
+        cluster.wipe(*node_id)?;
+        std::fs::rename(mount.with_extension("disk"), mount)?;
+    }
+    for (node_id, _) in disks {
+        cluster.start_again(node_id)?;
+    }
+    assert_eq!(client.get("key").await?.value, "kept");
     Ok(())
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::command_line::CommandLine;
 use cirrus_tests::loose_node::LooseNode;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
@@ -28,6 +29,9 @@ async fn a_copied_id_or_address_is_refused_and_named() -> TestResult {
     };
     let same_id = start("same-id", "2", &["--listen", "127.0.0.1:0"])?;
     same_id.until_it_logs(&format!("node 2 runs at {taken} already")).await?;
+    // It must not wait for node 2 to be restarted, and take its place then.
+    same_id.until_it_logs("gives up joining").await?;
+    assert!(!same_id.log()?.contains("not in a cluster yet reason=\"node 2 runs at"), "it has tried again");
     let same_address = start("same-address", "4", &["--listen", "127.0.0.1:0", "--advertise", &taken])?;
     same_address.until_it_logs("check its --advertise").await?;
     let status = cluster.node(1)?.status().await?;
@@ -126,6 +130,12 @@ async fn another_cluster_at_a_dead_nodes_address_gets_none_of_its_requests() -> 
     let _other = LooseNode::start(&directory, "other", &arguments)?;
     let other = cluster.node(2)?;
     eventually("the other cluster serves", async || Ok(other.put("own", "value").await?)).await?;
+    eventually("its status names the first cluster's calls", async || {
+        let status = CommandLine { endpoints: address.clone() }.succeeds(&["status"]).await?;
+        ensure!(status.contains("belongs to another cluster"), "{status}");
+        Ok(())
+    })
+    .await?;
 
     for number in 1..200 {
         client.put(format!("key{number}"), "value").await?;

@@ -87,6 +87,20 @@ impl Survey {
             && self.own.shards.iter().all(|shard| self.led(shard.shard_id).is_some())
     }
 
+    /// Returns the shards in which a node votes, and which have no leader with a majority of working replicas on other nodes.
+    pub(crate) fn shards_that_need(&self, node_id: u64) -> Vec<u32> {
+        let counts = |shard: &ShardStatus| shard.voters.contains(&node_id) || shard.lost_voters.contains(&node_id);
+        let needs = |shard_id: &u32| {
+            let Some(led) = self.led(*shard_id) else {
+                return self.answers().filter_map(|answer| answer.shards.get(*shard_id as usize)).any(counts);
+            };
+            let leader = self.answer_of(led.leader_node_id);
+            let helps = |id: &&u64| **id != node_id && leader.and_then(|leader| leader.node(**id)).is_some_and(works);
+            counts(led) && led.voters.iter().filter(helps).count() * 2 <= led.voters.len() + led.lost_voters.len()
+        };
+        self.own.shards.iter().map(|shard| shard.shard_id).filter(needs).collect()
+    }
+
     /// Returns this node's status, completed with what the other nodes and the shards' leaders report.
     pub(crate) fn merged(&self) -> StatusResponse {
         let shard = |own: &ShardStatus| match self.led(own.shard_id) {

@@ -113,6 +113,7 @@ fn details_to_json(details: &NodeDetails) -> Value {
         "disk_full_in_seconds": (details.disk_full_in_seconds > 0).then_some(details.disk_full_in_seconds),
         "shared_settings": details.shared_settings,
         "not_ready": details.not_ready,
+        "foreign_node": details.foreign_node,
         "new_replica_problem": details.new_replica_problem,
     })
 }

@@ -58,6 +58,8 @@ pub(crate) struct Peers {
     feature_level: AtomicU32,
     /// The nodes that were removed from the cluster.
     removed: Mutex<BTreeSet<u64>>,
+    /// The last node of another cluster that greeted this one, and when.
+    foreigner: Mutex<Option<(Instant, String)>>,
 }
 
 struct Known {
@@ -164,6 +166,7 @@ impl Peers {
             ended_processes: broadcast::Sender::new(64),
             feature_level: AtomicU32::new(feature_level::FIRST),
             removed: Mutex::default(),
+            foreigner: Mutex::default(),
         }
     }
 
@@ -307,7 +310,8 @@ impl Peers {
         let Some(known) = known.get(&node.node_id) else { return Ok(node) };
         if known.replaced.contains(&node.incarnation) {
             return Err(format!(
-                "{node} runs on data that was given up: node {} lost it once and was filled anew. Remove the data directory",
+                "{node} runs on data that was given up: node {} once joined without it. Move the data \
+                 directory aside, and keep it until `cirrus status` shows no warning",
                 node.node_id
             ));
         }

@@ -292,6 +292,11 @@ impl Replication {
         self.context.links.peers().refusals()
     }
 
+    /// Names a node of another cluster that has recently greeted this one.
+    pub fn foreigner(&self) -> Option<String> {
+        self.context.links.peers().foreigner()
+    }
+
     /// Returns the reason if the node must not take part in any group: it runs on an older copy of its data, or was removed.
     pub fn outdated(&self) -> Option<String> {
         self.context.links.peers().outdated()

@@ -68,14 +68,15 @@ async fn report_leadership(peers: &Peers, outbox: Outbox) {
 
 /// Checks that the caller wants to reach this node, and may send it requests.
 fn admit(peers: &Peers, opening: pb::LinkOpening) -> Result<Caller, String> {
-    let own = peers.own();
+    let (own, greeting) = (peers.own(), opening.from.unwrap_or_default());
+    peers.note_if_foreign(&greeting);
     if opening.to_node_id != own.node_id {
         return Err(format!("this is {own}, not node {}", opening.to_node_id));
     }
     if opening.to_incarnation != own.incarnation.to_bytes() {
-        return Err(format!("{own} runs on other data than the node that is meant"));
+        return Err(format!("{own} does not have its earlier data: its page /readyz says what it waits for"));
     }
-    peers.admit(&opening.from.unwrap_or_default())
+    peers.admit(&greeting)
 }
 
 async fn read<R: AsyncRead + Unpin>(

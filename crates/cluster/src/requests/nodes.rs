@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::node::ClusterNode;
 use crate::planning::{Departure, Draft, NodeFacts, check_zone};
-use crate::upkeep::bootstrap::ADDRESS_BYTES_MAX;
+use crate::upkeep::registration::ADDRESS_BYTES_MAX;
 
 /// Maximum number of ids that are reserved for nodes which have not joined. Beyond it, the lowest reservation is dropped.
 pub(super) const EXPECTED_NODES_MAX: usize = 64;

@@ -27,6 +27,9 @@ pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<St
                 .flatten(),
         );
     }
+    if status.nodes.iter().any(|node| node.details.is_none() && node.state() != NodeState::Drained) {
+        warnings.push("if a node runs but does not answer, its log and its page /readyz say why".to_owned());
+    }
     warnings.extend(of_settings(status));
     if layout.paused {
         warnings.push("moves are paused, so no dead node is replaced: `cirrus cluster resume`".to_owned());
@@ -119,8 +122,15 @@ fn of_presence(node: &NodeStatus, status: &StatusResponse, layout: &StoredLayout
 }
 
 fn of_flags(node: &NodeStatus, status: &StatusResponse) -> Option<String> {
-    let id = node.node_id;
-    if node.details.as_ref()?.would_found_alone && status.nodes.len() > 1 {
+    let (id, details) = (node.node_id, node.details.as_ref()?);
+    if !details.foreign_node.is_empty() {
+        return Some(format!(
+            "{} belongs to another cluster, and expects one of its nodes at the address of node {id}. If nodes have started without \
+             their disks and created this cluster, stop them now: clients write to the wrong cluster",
+            details.foreign_node
+        ));
+    }
+    if details.would_found_alone && status.nodes.len() > 1 {
         return Some(format!(
             "node {id} would create a second cluster if it lost its disk: restart it with --join instead of --expect 1"
         ));

@@ -9,6 +9,7 @@ pub(crate) mod leftovers;
 pub(crate) mod new_replicas;
 pub(crate) mod placement;
 pub(crate) mod planner;
+pub(crate) mod registration;
 pub(crate) mod removal;
 pub(crate) mod schedule_metrics;
 pub(crate) mod schedule_runner;

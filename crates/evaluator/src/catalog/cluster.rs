@@ -113,7 +113,7 @@ pub(crate) fn register_node(
         let conflict = |text: String| Err(Failure::new(Reason::NodeConflict, text));
         if known.replaced.contains(&node.incarnation) {
             return conflict(format!(
-                "{node} runs on data that was given up: remove its data directory and start it again"
+                "{node} runs on data that was given up: move its data directory aside, and start it again"
             ));
         }
         stored.replaced_incarnations = before.replaced_incarnations;

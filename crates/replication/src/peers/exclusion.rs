@@ -1,9 +1,11 @@
-//! Refuses nodes that were removed from the cluster, and nodes whose program is too old for it.
+//! Refuses nodes that were removed from the cluster, and nodes whose program is too old for it. Reports nodes of other clusters.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use cirrus_proto::feature_level;
 use cirrus_proto::internal::v1 as pb;
+use tokio::time::Instant;
 
 use super::Peers;
 use crate::node::Node;
@@ -12,7 +14,24 @@ use crate::node::Node;
 pub(super) const REMOVED: &str = "was removed from the cluster. Stop it, and delete its data directory. To use the machine again, \
                                   get a new id from `cirrus cluster add`";
 
+/// How long a node of another cluster is reported after its last greeting.
+const FOREIGNER_REPORTED_FOR: Duration = Duration::from_secs(10);
+
 impl Peers {
+    /// Remembers the caller if it belongs to another cluster.
+    pub(crate) fn note_if_foreign(&self, greeting: &pb::Greeting) {
+        if let (Some(own), Some(node)) = (self.cluster_id.get(), &greeting.node)
+            && ![own, ""].contains(&greeting.cluster_id.as_str())
+        {
+            *self.foreigner.lock() = Some((Instant::now(), format!("node {} at {:.300}", node.node_id, node.address)));
+        }
+    }
+
+    /// Names a node of another cluster that has recently greeted this one.
+    pub(crate) fn foreigner(&self) -> Option<String> {
+        self.foreigner.lock().clone().filter(|(at, _)| at.elapsed() < FOREIGNER_REPORTED_FOR).map(|(_, node)| node)
+    }
+
     /// Returns the cluster's feature level, as far as this node knows.
     pub(crate) fn feature_level(&self) -> u32 {
         self.feature_level.load(Ordering::Relaxed)
