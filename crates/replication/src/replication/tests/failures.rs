@@ -79,7 +79,10 @@ async fn a_restarted_follower_acknowledges_only_what_is_on_its_disk() {
 /// A restarted replica has forgotten the lease that it granted. If it voted at once, `LEASE` reads of the old leader could be stale.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_group_stays_down_until_its_leaders_lease_has_ended() {
-    let node = TestNode::lead_alone(Settings { shard_id: 31, ..Settings::default() }).await;
+    // The lease is much longer than the panic and the restart take by themselves, even on a busy machine.
+    let mut settings = Settings { shard_id: 31, ..Settings::default() };
+    settings.timing.election_max_ms = 5000;
+    let node = TestNode::lead_alone(settings).await;
     let (before, failed) = (node.shard(), Instant::now());
     before.group().external_request(|_| panic!("as the test wants")).await.unwrap();
     until("another group runs", || !Arc::ptr_eq(&node.shard(), &before)).await;
