@@ -17,8 +17,10 @@ impl Draft {
                 self.set_leader(shard_id, leader.unwrap_or(shard.leader));
             }
         }
-        // Wait until the replicas have settled, since every hand-over briefly holds up writes.
-        if self.layout.paused || self.running().next().is_some() {
+        // Wait until the replicas have settled, since every hand-over briefly holds up writes. In a new cluster, the counts also lack
+        // the shards that have not reported yet.
+        let lacks_shards = self.observed.shards.keys().any(|shard_id| !self.layout.shards.contains_key(shard_id));
+        if self.layout.paused || self.running().next().is_some() || lacks_shards {
             return;
         }
         while let Some(chain) = self.evening_chain() {

@@ -253,3 +253,15 @@ fn a_drained_node_that_has_become_a_voter_is_no_longer_safe_to_stop() {
     draft.advance();
     assert_eq!(draft.state(4), NodeState::Drained);
 }
+
+#[test]
+fn a_new_cluster_keeps_its_leaders_whichever_shards_report_first() {
+    let mut all = cluster(&[""; 3], 4).observed;
+    all.shards.values_mut().flatten().for_each(|facts| facts.voters = BTreeSet::from([1, 2, 3]));
+    let mut first = all.clone();
+    first.shards.extend([(2, None), (3, None)]);
+    let mut draft = Draft::new(StoredLayout::default(), first);
+    draft.advance();
+    let draft = settled(Draft::new(draft.layout, all));
+    assert_eq!(Vec::from_iter(draft.layout.shards.values().map(|shard| shard.leader)), [1, 2, 3, 1, 2]);
+}
