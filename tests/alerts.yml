@@ -13,6 +13,10 @@ tests:
       - { series: 'cirrus_log_failures_total{job="cirrus"}', values: 0x9 1x20 }
       - { series: 'cirrus_group_failures_total{job="cirrus"}', values: 0x9 1x20 }
       - { series: 'cirrus_clock_skew_seconds{job="cirrus"}', values: 0.1x9 -2x20 }
+      - { series: 'cirrus_archive_lag_seconds{job="cirrus"}', values: 4x9 100x20 }
+      - { series: 'cirrus_archive_gaps_total{job="cirrus"}', values: 0x9 1x20 }
+      - { series: 'cirrus_backup_age_seconds{job="cirrus"}', values: 4000x9 8000x20 }
+      - { series: 'cirrus_backup_interval_seconds{job="cirrus"}', values: 3600x30 }
     promql_expr_test:
       - { expr: ALERTS, eval_time: 9m, exp_samples: [] }
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
@@ -27,3 +31,6 @@ tests:
           - { labels: '{alertname="CirrusDiskFailed"}', value: 1 }
           - { labels: '{alertname="CirrusGroupFailed"}', value: 1 }
           - { labels: '{alertname="CirrusClockSkew"}', value: 1 }
+          - { labels: '{alertname="CirrusArchiveBehind"}', value: 1 }
+          - { labels: '{alertname="CirrusArchiveGap"}', value: 1 }
+          - { labels: '{alertname="CirrusBackupOld"}', value: 1 }

@@ -54,3 +54,20 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The clock of {{ $labels.instance }} differs from the others. Synchronise it."
+      - alert: CirrusArchiveBehind
+        expr: cirrus_archive_lag_seconds > 60
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The latest changes on {{ $labels.instance }} are in no backup. `cirrus backup status` has the reason."
+      - alert: CirrusArchiveGap
+        expr: increase(cirrus_archive_gaps_total[30m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The archive has a gap, whose moments cannot be restored. Check that `cirrus backup list` shows a new backup."
+      - alert: CirrusBackupOld
+        expr: cirrus_backup_age_seconds > 2 * (cirrus_backup_interval_seconds > 0)
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The last backup is twice as old as its schedule allows. See `cirrus backup status`."

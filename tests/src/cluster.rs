@@ -51,6 +51,8 @@ pub struct ClusterOptions {
     /// Number of runtime threads of every node. By default nodes with odd ids have one and the others two, so that tests cover both kinds
     /// of runtime.
     pub worker_threads: Option<usize>,
+    /// Further environment variables for the nodes and the command line.
+    pub environment: Vec<(String, String)>,
 }
 
 impl Default for ClusterOptions {
@@ -62,6 +64,7 @@ impl Default for ClusterOptions {
             faults: false,
             config: String::new(),
             worker_threads: None,
+            environment: Vec::new(),
         }
     }
 }
@@ -198,6 +201,7 @@ impl TestCluster {
             .stderr(log);
         command.args(["--shards", &self.options.shards.to_string()]);
         command.args(["--expect", &everyone.len().to_string(), "--join", &everyone.join(",")]);
+        command.envs(self.options.environment.clone());
         if self.options.faults {
             command.envs(faults::environment(&node.directory)?);
         }

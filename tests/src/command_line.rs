@@ -26,9 +26,16 @@ pub struct Run {
 pub struct CommandLine {
     /// gRPC addresses, separated by commas.
     pub endpoints: String,
+    /// Further environment variables.
+    pub environment: Vec<(String, String)>,
 }
 
 impl CommandLine {
+    /// Returns the command line for these addresses.
+    pub fn at(endpoints: impl Into<String>) -> CommandLine {
+        CommandLine { endpoints: endpoints.into(), environment: Vec::new() }
+    }
+
     /// Runs `cirrus` with empty standard input.
     pub async fn run(&self, arguments: &[&str]) -> Result<Run> {
         self.run_with_input(arguments, "").await
@@ -37,7 +44,7 @@ impl CommandLine {
     /// Runs `cirrus` with `input` as its standard input, from a pipe.
     pub async fn run_with_input(&self, arguments: &[&str], input: &str) -> Result<Run> {
         let mut command = Command::new(cirrus_binary()?);
-        command.args(arguments).env("CIRRUS_ENDPOINTS", &self.endpoints);
+        command.args(arguments).env("CIRRUS_ENDPOINTS", &self.endpoints).envs(self.environment.clone());
         finish(command, input).await.with_context(|| format!("cirrus {arguments:?}"))
     }
 

@@ -21,6 +21,7 @@
 //! Invariants: every wait has a time limit, and its error names what it waited for. No test depends on a fixed port, a fixed directory or
 //! another test. A failed test keeps the nodes' logs on disk, and prints their paths.
 
+pub mod backups;
 pub mod checker;
 pub mod cluster;
 pub mod command_line;
@@ -29,6 +30,7 @@ pub mod http;
 pub mod loose_node;
 pub mod network;
 pub mod node_client;
+pub mod object_store;
 pub mod outcome;
 pub mod pages;
 pub mod placement;

@@ -12,6 +12,8 @@ use tokio::process::Command;
 /// The packages that a Python client needs if it does not use the package `cirrus`.
 const GRPC_PACKAGES: [&str; 3] = ["grpcio==1.71.0", "grpcio-reflection==1.71.0", "protobuf==5.29.4"];
 
+const S3_PACKAGES: [&str; 3] = ["moto[s3]==5.1.4", "flask==3.1.0", "flask-cors==5.0.1"];
+
 /// Runs a command, and returns its output. If the command fails, the error contains the output.
 pub async fn run(command: &mut Command, within: Duration) -> Result<String> {
     let name = format!("{:?}", command.as_std());
@@ -35,6 +37,12 @@ pub async fn with_grpc() -> Result<PathBuf> {
     environment("python-client", &GRPC_PACKAGES, &GRPC_PACKAGES.join(" "))
         .await
         .context("this test needs PyPI, or a mirror that pip is told of")
+}
+
+/// Returns a Python interpreter with the S3 server of the package `moto`.
+pub async fn with_s3() -> Result<PathBuf> {
+    let _held = lock("python-s3").await?;
+    environment("python-s3", &S3_PACKAGES, &S3_PACKAGES.join(" ")).await
 }
 
 /// Returns a Python interpreter with the package `cirrus`, which is built from the current source.

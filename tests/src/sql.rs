@@ -111,7 +111,8 @@ impl NodeClient {
     /// Imports a file as a database, and returns its size.
     pub async fn import(&self, database: &SqlDatabase, file: &[u8]) -> Result<u64, Status> {
         let first = SqlImportRequest { database: Some(database.clone()), ..Default::default() };
-        let rest = file.chunks(100_000).map(|chunk| SqlImportRequest { database: None, chunk: chunk.to_vec().into() });
+        let rest =
+            file.chunks(100_000).map(|chunk| SqlImportRequest { chunk: chunk.to_vec().into(), ..Default::default() });
         let messages: Vec<_> = std::iter::once(first).chain(rest).collect();
         Ok(self.sql.clone().import(futures::stream::iter(messages)).await?.into_inner().size_bytes)
     }

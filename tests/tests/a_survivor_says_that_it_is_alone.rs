@@ -50,7 +50,7 @@ async fn whether_it_followed_or_led() -> TestResult {
         })
         .await?;
 
-        let people = CommandLine { endpoints: cluster.endpoint(survivor)? };
+        let people = CommandLine::at(cluster.endpoint(survivor)?);
         let status: serde_json::Value = serde_json::from_str(&people.succeeds(&["-o", "json", "status"]).await?)?;
         for shard in status["shards"].as_array().context("shards")? {
             assert_eq!(shard["leader_node_id"], 0, "{shard}");
@@ -87,7 +87,7 @@ async fn whether_it_followed_or_led() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn and_verifying_replicas_ends_whatever_is_dead() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions { shards: 3, ..ClusterOptions::default() }).await?;
-    let people = CommandLine { endpoints: cluster.endpoint(1)? };
+    let people = CommandLine::at(cluster.endpoint(1)?);
     cluster.pause(2)?;
     for (what, paused) in [("one stands still", true), ("two are dead", false)] {
         if !paused {

@@ -86,7 +86,18 @@ const OPERATIONS: Page = Page {
 const CLUSTER: Page =
     Page { name: "docs/cluster.md", nodes: 3, shards: 8, untyped: &[], varying: &["cirrus cluster add"] };
 
-const PAGES: [Page; 11] = [
+const BACKUPS: Page = Page { name: "docs/backups.md", nodes: 1, shards: 8, untyped: &[], varying: &["cirrus backup"] };
+const HISTORY: Page = Page {
+    name: "docs/history.md",
+    nodes: 3,
+    shards: 8,
+    untyped: &[],
+    varying: &["cirrus backup", "cirrus history", "cirrus watch"],
+};
+
+const PAGES: [Page; 13] = [
+    BACKUPS,
+    HISTORY,
     README,
     CLUSTER,
     PROCEDURES,
@@ -167,6 +178,13 @@ async fn in_the_readme() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn on_the_page_about_changing_a_cluster() -> TestResult {
     CLUSTER.type_all().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn about_backups_and_the_past() -> TestResult {
+    BACKUPS.type_all().await?;
+    HISTORY.type_all().await?;
     Ok(())
 }
 

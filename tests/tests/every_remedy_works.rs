@@ -13,7 +13,7 @@ use crate::a_node_starts_only_on_its_own_data::copy;
 use crate::operators_see_what_is_wrong::wait_for_warning;
 
 /// How each row of the page's table begins, and its test.
-const REMEDIES: [(&str, &str); 17] = [
+const REMEDIES: [(&str, &str); 19] = [
     ("A node dies", "writes_resume_and_nothing_acknowledged_is_lost"),
     ("Two of three nodes are down", "one_survivor_of_three_serves_stale_reads_only"),
     ("All nodes are killed", "killing_all_nodes_at_once_loses_nothing_acknowledged"),
@@ -31,6 +31,8 @@ const REMEDIES: [(&str, &str); 17] = [
     ("A replica differs", "or_else_it_is_found"),
     ("A node has the same", "a_copied_id_or_address_is_refused_and_named"),
     ("Two failures", "the_last_copy_of_a_write_is_kept"),
+    ("Most nodes are lost", "one_survivor_of_three_goes_on_after_consent"),
+    ("The store for backups", "on_s3_while_nodes_and_the_store_fail"),
 ];
 
 #[test]

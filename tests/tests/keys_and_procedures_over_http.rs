@@ -164,13 +164,15 @@ async fn the_description_lists_what_the_node_serves() -> TestResult {
     for (path, methods) in description["paths"].as_object().unwrap() {
         for method in methods.as_object().unwrap().keys().filter(|name| *name != "parameters") {
             let path = path.replace("{key}", "a").replace("{procedure}", "a.b");
+            // A valid watch would never end.
+            let path = path.replace("/watch", "/watch?position=none");
             let answer = api.send(&method.to_uppercase(), &path, &[], b"").await?;
             let body = String::from_utf8_lossy(&answer.body).into_owned();
             assert!(answer.code != 405 && !body.contains("PATH_NOT_FOUND"), "{method} {path}: {body}");
             operations += 1;
         }
     }
-    assert_eq!(operations, 8, "the description has lost an operation");
+    assert_eq!(operations, 9, "the description has lost an operation");
     Ok(())
 }
 

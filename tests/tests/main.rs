@@ -1,11 +1,13 @@
 //! Tests the promises of Cirrus, with one file for each promise. All files are part of one program, since each program takes seconds to
 //! compile and link. `cargo nextest` still runs every test in its own process.
 
+mod a_backup_restores_into_any_shape;
 mod a_change_across_shards_happens_once;
 mod a_cluster_begins_with_all_its_replicas;
 mod a_cluster_grows_shrinks_and_heals;
 mod a_damaged_shard_is_filled_again;
 mod a_deployment_is_all_or_nothing;
+mod a_disaster_has_a_way_out;
 mod a_dry_run_writes_nothing;
 mod a_follower_catches_up_while_others_write;
 mod a_lagging_follower_returns_by_snapshot;
@@ -27,11 +29,13 @@ mod a_survivor_says_that_it_is_alone;
 mod a_suspended_procedure_holds_nobody_up;
 mod a_trace_follows_a_request;
 mod a_value_expires_on_time;
+mod a_watcher_sees_each_change_once;
 mod a_wiped_node_is_filled_again;
 mod activations_hold_across_failovers;
 mod an_upgrade_goes_node_by_node;
 mod an_upload_is_visible_everywhere;
 mod any_call_can_be_killed;
+mod any_moment_can_be_restored;
 mod callers_that_take_too_much_harm_nobody;
 mod counting_is_exact_across_a_failover;
 mod databases_are_measured;
@@ -51,6 +55,7 @@ mod large_results_stream;
 mod libraries_are_tested_without_a_server;
 mod moving_in_takes_one_command;
 mod nodes_know_whom_they_reach;
+mod one_user_goes_back_alone;
 mod operators_see_what_is_wrong;
 mod other_sites_pages_reach_no_database;
 mod python_client_by_reflection;
@@ -61,6 +66,7 @@ mod schemas_reach_every_database;
 mod shards_split_while_they_serve;
 mod sphivedb_answers_by_the_byte;
 mod sphivedb_clients_work_unchanged;
+mod the_archive_has_no_gaps;
 mod the_checker_catches_violations;
 mod the_command_line_prints_rows_as_they_come;
 mod the_command_line_serves_people_and_programs;

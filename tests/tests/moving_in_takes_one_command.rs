@@ -25,7 +25,7 @@ const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tokyo_cabinet");
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn from_each_source() -> TestResult {
     let cluster = TestCluster::three_nodes().await?;
-    let cirrus = CommandLine { endpoints: cluster.endpoints().join(",") };
+    let cirrus = cluster.command_line();
     let folder = cluster.directory()?;
     text(&cirrus).await?;
     another_cluster(&cirrus, folder).await?;
@@ -222,7 +222,7 @@ async fn begin(cirrus: &CommandLine, first_key: &str) -> Result<Child> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_and_repeated() -> TestResult {
     let cluster = TestCluster::three_nodes().await?;
-    let cirrus = CommandLine { endpoints: cluster.endpoints().join(",") };
+    let cirrus = cluster.command_line();
 
     // An import that was killed cannot say how far it got. If it is repeated, it writes the same values again. With --if-absent, it leaves
     // existing keys unchanged.
@@ -327,7 +327,7 @@ async fn an_import_replaces_one_whose_node_was_killed() -> TestResult {
         watching.remove_database(database.clone()).await?;
         cluster.restart(sender).await?;
     }
-    let cirrus = CommandLine { endpoints: cluster.endpoints().join(",") };
+    let cirrus = cluster.command_line();
     let import = ["import", "databases", files.to_str().unwrap(), "-o", "json"];
     assert_eq!(sums(&cirrus.succeeds(&import).await?)?, [1, 0, 0, 0]);
     let found = cirrus.json(&["sql", "query", "ada/notes", "SELECT count(*) FROM t"]).await?;

@@ -131,7 +131,7 @@ async fn another_cluster_at_a_dead_nodes_address_gets_none_of_its_requests() -> 
     let other = cluster.node(2)?;
     eventually("the other cluster serves", async || Ok(other.put("own", "value").await?)).await?;
     eventually("its status names the first cluster's calls", async || {
-        let status = CommandLine { endpoints: address.clone() }.succeeds(&["status"]).await?;
+        let status = CommandLine::at(address.clone()).succeeds(&["status"]).await?;
         ensure!(status.contains("belongs to another cluster"), "{status}");
         Ok(())
     })

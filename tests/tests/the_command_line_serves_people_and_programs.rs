@@ -14,7 +14,7 @@ use tokio::process::Command;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_on_the_command_line() -> TestResult {
     let cluster = TestCluster::three_nodes().await?;
-    let cirrus = CommandLine { endpoints: cluster.endpoints().join(",") };
+    let cirrus = cluster.command_line();
 
     // Commands for keys and values print what people and scripts expect.
     let missing = cirrus.run(&["get", "greeting"]).await?;
@@ -172,10 +172,10 @@ async fn a_session_on_the_command_line() -> TestResult {
     assert_eq!(error["error"]["reason"], "NOT_A_NUMBER", "{error}");
     cirrus.fails(&["put", "", "x"]).await?;
     cirrus.fails(&["no-such-command"]).await?;
-    let wrong_port = CommandLine { endpoints: cluster.http_address(1)?.to_string() };
+    let wrong_port = CommandLine::at(cluster.http_address(1)?.to_string());
     let error = wrong_port.fails(&["get", "greeting"]).await?;
     assert!(error.contains("the node's port for HTTP"), "{error}");
-    let nobody = CommandLine { endpoints: "127.0.0.1:1".to_owned() };
+    let nobody = CommandLine::at("127.0.0.1:1");
     let unreachable = nobody.run(&["get", "greeting"]).await?;
     assert_eq!(unreachable.code, 2, "an outage must not look like a missing key (exit 1): {unreachable:?}");
     assert!(unreachable.errors.contains("127.0.0.1:1"), "{unreachable:?}");
@@ -280,7 +280,7 @@ async fn failures(cirrus: &CommandLine) -> TestResult {
 
 /// Tests the warnings of an upload, a shipped library, and the commands `proc lint` and `proc types`, which need no server.
 async fn lint_types_and_shipped_libraries(cirrus: &CommandLine, folder: &std::path::Path) -> TestResult {
-    let nowhere = CommandLine { endpoints: "127.0.0.1:1".to_owned() };
+    let nowhere = CommandLine::at("127.0.0.1:1");
     let path = |name: &str| folder.join(name).to_str().map(str::to_owned).context("a path in UTF-8");
     let (careless, clean, refused) = (path("careless.lua")?, path("clean.lua")?, path("refused.lua")?);
     std::fs::write(&careless, "function f(key)\n    kv.get(key)\n    return kv.gett(key)\nend\n")?;

@@ -38,7 +38,7 @@ async fn lightclouds_client_is_a_page() -> TestResult {
     let python = with_cirrus().await?;
     let cluster = TestCluster::three_nodes().await?;
     let endpoints = cluster.endpoints().join(",");
-    CommandLine { endpoints: endpoints.clone() }.succeeds(&["proc", "upload", "--shipped", "lightcloud"]).await?;
+    CommandLine::at(endpoints.clone()).succeeds(&["proc", "upload", "--shipped", "lightcloud"]).await?;
     let mut command = Command::new(python);
     command.arg(program("../../docs/examples/lightcloud.py")).env("CIRRUS_ENDPOINTS", endpoints);
     let said = run(&mut command, Duration::from_secs(60)).await?;

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_a_session_on_the_command_line() -> TestResult {
     let cluster = TestCluster::three_nodes().await?;
-    let cirrus = CommandLine { endpoints: cluster.endpoints().join(",") };
+    let cirrus = cluster.command_line();
     let folder = cluster.directory()?;
     statements(&cirrus).await?;
     databases(&cirrus).await?;
@@ -102,7 +102,7 @@ async fn statements(cirrus: &CommandLine) -> TestResult {
         let error = cirrus.fails(&[&["sql"], arguments].concat()).await?;
         assert!(error.contains(expected), "cirrus sql {arguments:?}: {error}");
     }
-    let nobody = CommandLine { endpoints: "127.0.0.1:1".to_owned() };
+    let nobody = CommandLine::at("127.0.0.1:1");
     assert!(nobody.fails(&["sql", "query", "ada/notes", "SELECT 1"]).await?.contains("127.0.0.1:1"));
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! The command-line arguments.
 
 mod cluster;
+mod history;
 mod import;
 mod procedures;
 mod sql;
@@ -15,6 +16,9 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use crate::version;
 pub(crate) use cluster::{
     AddArgs, ChangeOptions, ClusterCommand, SettingsCommand, SplitArgs, UpgradeCommand, VerifyArgs,
+};
+pub(crate) use history::{
+    BackupCommand, CopyOptions, ForkUserArgs, HistoryArgs, RestoreArgs, RestoreUserArgs, WatchArgs,
 };
 pub(crate) use import::{ImportCommand, ImportOptions, KeyOptions, Notation};
 
@@ -49,7 +53,7 @@ pub(crate) struct Global {
     /// The id of the expected cluster, as shown by `cirrus status`. Nodes of any other cluster refuse the request.
     #[arg(long, global = true, env = "CIRRUS_CLUSTER", value_name = "ID")]
     pub(crate) cluster: Option<String>,
-    /// Maximum time for each request, including retries.
+    /// Maximum time for each request, including retries. Reads of the past get at least ten minutes.
     #[arg(long, global = true, value_name = "MS", default_value_t = 10_000)]
     pub(crate) timeout_ms: u64,
     /// The output format: readable text, or JSON for programs.
@@ -69,7 +73,16 @@ pub(crate) enum Format {
 /// The address on which a node listens by default.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7100";
 
+/// Reading the past means reading a part of a backup.
+const PAST_TIMEOUT_MIN: Duration = Duration::from_secs(600);
+
 impl Global {
+    /// Connects a client that waits long enough for reads of the past.
+    pub(crate) async fn client_for_the_past(&self) -> Result<Client, ClientError> {
+        let client = self.client().await?;
+        Ok(client.with_timeout(client.timeout().max(PAST_TIMEOUT_MIN)))
+    }
+
     /// Connects a client to the cluster that the flags name.
     pub(crate) async fn client(&self) -> Result<Client, ClientError> {
         let timeout = Duration::from_millis(self.timeout_ms);
@@ -114,6 +127,31 @@ pub(crate) enum Command {
     /// Prepare, watch and finish an upgrade from node to node.
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
+    /// Make, list, check, schedule and prune backups.
+    #[command(subcommand)]
+    Backup(BackupCommand),
+    /// Fill a new, empty cluster from backups, up to any moment.
+    Restore(RestoreArgs),
+    /// Show what changed, when, and by which procedure and request.
+    History(HistoryArgs),
+    /// Return single users to a past moment, while the cluster serves.
+    RestoreUser(RestoreUserArgs),
+    /// Copy a user's keys and databases to a new name.
+    ForkUser(ForkUserArgs),
+    /// Check the data directory of a stopped node, and say what to do; exit 1 if it is damaged.
+    Doctor {
+        /// The node's --data-dir.
+        directory: PathBuf,
+    },
+    /// Make a cluster go on after it has lost a majority for good. Without flags, only show what may be lost.
+    Recover {
+        /// The ids of all nodes that do not answer. They are removed for good.
+        #[arg(long, value_delimiter = ',', value_name = "ID,…", requires = "accept_data_loss")]
+        lost: Vec<u64>,
+        /// Go on with the surviving replicas, although they may lack acknowledged writes.
+        #[arg(long)]
+        accept_data_loss: bool,
+    },
     /// Print a key's value; exit 1 if there is none.
     Get(GetArgs),
     /// Store a value.
@@ -124,6 +162,10 @@ pub(crate) enum Command {
     Incr(IncrementArgs),
     /// List keys and values in key order. Bytes that are not plain text are printed as $'\xff', which bash and zsh can read.
     Scan(ScanArgs),
+    /// Print the changes of keys as they happen, until you press Ctrl-C.
+    Watch(WatchArgs),
+    /// Print all keys, databases, libraries, schemas and schedules as JSON lines, which `cirrus import json` reads.
+    Export,
     /// Import data from Tokyo Tyrant, LightCloud, SPHiveDB, SQLite files, text, or another cluster.
     #[command(subcommand)]
     Import(ImportCommand),
@@ -224,6 +266,9 @@ pub(crate) struct GetArgs {
     /// How fresh the value must be.
     #[arg(long, value_enum, default_value_t = Consistency::Linearizable)]
     pub(crate) consistency: Consistency,
+    /// Print the value that the key had at this time, such as '10 minutes ago'. This needs an archive.
+    #[arg(long, value_name = "TIME", value_parser = crate::moments::parse, conflicts_with = "consistency")]
+    pub(crate) at: Option<u64>,
     /// Print no newline after the value.
     #[arg(short = 'n', long)]
     pub(crate) no_newline: bool,

@@ -138,6 +138,12 @@ impl From<ClientError> for CommandError {
     }
 }
 
+impl From<cirrus_client::Failure> for CommandError {
+    fn from(failure: cirrus_client::Failure) -> Self {
+        ClientError::from(failure).into()
+    }
+}
+
 impl From<io::Error> for CommandError {
     fn from(error: io::Error) -> Self {
         let reader_gone = error.kind() == io::ErrorKind::BrokenPipe;

@@ -12,11 +12,13 @@
 
 mod arguments;
 mod commands;
+mod export_format;
 mod failure;
 mod idle_polling;
 mod json_arguments;
 mod library_directory;
 mod library_tests;
+mod moments;
 mod output;
 mod scheduling;
 mod schema_directory;

@@ -3,13 +3,14 @@
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write as _};
 use std::os::unix::ffi::OsStringExt as _;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use cirrus_client::v1::SqlDatabase;
 use comfy_table::{ContentArrangement, Table, presets};
 use serde_json::Value;
 
 pub(crate) use cirrus_client::json::insert_bytes;
+pub(crate) use cirrus_proto::{time, time_with_ms};
 
 /// Maximum length of arbitrary text in a table cell, in characters.
 const CELL_CHARACTERS: usize = 64;
@@ -87,6 +88,12 @@ pub(crate) fn cell(bytes: &[u8]) -> String {
     short(escaped(bytes, ""), bytes.len())
 }
 
+/// Formats a database's name as "ada/notes", with its dbfile unless that is 0.
+pub(crate) fn database_name(database: &SqlDatabase) -> String {
+    let name = format!("{}/{}", cell(&database.user), on_one_line(&database.dbname));
+    if database.dbfile == 0 { name } else { format!("{name} of dbfile {}", database.dbfile) }
+}
+
 /// Shortens long text if standard output is a terminal. Programs and files get the full text.
 pub(crate) fn short(text: String, byte_count: usize) -> String {
     if io::stdout().is_terminal() { shortened(text, byte_count) } else { text }
@@ -138,34 +145,10 @@ pub(crate) fn size(bytes: u64) -> String {
     }
 }
 
-/// Formats a time in UTC, to the second.
-pub(crate) fn time(unix_ms: u64) -> String {
-    humantime::format_rfc3339_seconds(formattable(unix_ms)).to_string()
-}
-
-/// Formats a time in UTC, to the millisecond.
-pub(crate) fn time_with_ms(unix_ms: u64) -> String {
-    humantime::format_rfc3339_millis(formattable(unix_ms)).to_string()
-}
-
-/// Converts a Unix time for formatting. Times after the year 9999, which a very large `ttl_ms` can cause, become that year's last moment,
-/// since the format has only four digits for the year.
-fn formattable(unix_ms: u64) -> SystemTime {
-    const LAST_MS: u64 = 253_402_300_799_999;
-    UNIX_EPOCH + Duration::from_millis(unix_ms.min(LAST_MS))
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-
-    #[test]
-    fn times_after_the_year_9999_are_shown_as_its_end() {
-        assert_eq!(time(1_767_268_860_000), "2026-01-01T12:01:00Z");
-        assert_eq!(time(u64::MAX), "9999-12-31T23:59:59Z");
-        assert_eq!(time_with_ms(u64::MAX), "9999-12-31T23:59:59.999Z");
-    }
 
     #[test]
     fn cells_stay_on_one_line_and_short() {

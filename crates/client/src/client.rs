@@ -121,7 +121,7 @@ impl Client {
         let mut retry = self.retry(mutates, resendable);
         let mut node = router.choose(request.route(), None);
         loop {
-            let (limit, deadline) = self.attempt_limit(&retry);
+            let (limit, deadline) = self.attempt_limit(&retry, R::IS_SLOW);
             match attempt(&node, &request, limit, deadline).await {
                 Ok(answer) => {
                     if let Some(leader) = answer.metadata().get(LEADER_METADATA)
@@ -170,11 +170,11 @@ impl Client {
         true
     }
 
-    /// Returns the time limit for an attempt. If a later attempt is possible, the limit leaves time for it.
-    fn attempt_limit(&self, retry: &Retry) -> (Duration, HeaderValue) {
+    /// Returns the time limit for an attempt. If a later attempt is possible, the limit leaves time for it, unless the request is slow.
+    fn attempt_limit(&self, retry: &Retry, is_slow: bool) -> (Duration, HeaderValue) {
         let remaining = retry.deadline.saturating_duration_since(Instant::now());
         let attempt = self.shared.config.attempt_timeout;
-        if retry.resendable && attempt <= remaining {
+        if retry.resendable && !is_slow && attempt <= remaining {
             return (attempt, self.shared.attempt_deadline.clone());
         }
         (remaining, deadline_header(remaining))

@@ -73,6 +73,11 @@ impl Client {
         self.execute(request).await
     }
 
+    /// Makes shards that have lost their majority for good go on with the surviving replicas, or only reports what that would lose.
+    pub async fn recover_cluster(&self, request: v1::RecoverRequest) -> Result<v1::RecoverResponse, ClientError> {
+        self.execute(request).await
+    }
+
     /// Raises the feature level, after which older versions cannot return.
     pub async fn finalize_upgrade(&self) -> Result<v1::FinalizeUpgradeResponse, ClientError> {
         self.execute(v1::FinalizeUpgradeRequest {}).await

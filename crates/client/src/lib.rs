@@ -26,6 +26,8 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod attempt;
+mod backups;
+mod changes;
 mod client;
 mod cluster;
 mod cluster_time;
@@ -45,8 +47,10 @@ mod scan;
 mod shard_map;
 mod sql;
 mod sql_parts;
+mod streams;
 mod verify;
 
+pub use changes::Changes;
 pub use client::Client;
 pub use config::ClientConfig;
 pub use error::ClientError;

@@ -36,6 +36,8 @@ pub(crate) trait UnaryRequest: prost::Message + Clone + 'static {
     type Response: prost::Message + Default + 'static;
     /// The path of the gRPC method.
     const PATH: &'static str;
+    /// Whether one attempt may take all of the client's timeout.
+    const IS_SLOW: bool = false;
     fn route(&self) -> Route<'_>;
     /// Returns the field for the request id, or `None` for reads.
     fn request_id(&mut self) -> Option<&mut Option<RequestId>>;
@@ -49,6 +51,19 @@ macro_rules! unary {
             fn route(&self) -> Route<'_> {
                 let route: fn(&$request) -> Route<'_> = $route;
                 route(self)
+            }
+            fn request_id(&mut self) -> Option<&mut Option<RequestId>> {
+                None
+            }
+        }
+    };
+    (slow $request:ty => $response:ty, $path:literal) => {
+        impl UnaryRequest for $request {
+            type Response = $response;
+            const PATH: &'static str = $path;
+            const IS_SLOW: bool = true;
+            fn route(&self) -> Route<'_> {
+                Route::Any
             }
             fn request_id(&mut self) -> Option<&mut Option<RequestId>> {
                 None
@@ -115,6 +130,13 @@ unary!(read v1::ListEventsRequest => v1::ListEventsResponse, "/cirrus.v1.Cluster
 unary!(read v1::GetSettingsRequest => v1::GetSettingsResponse, "/cirrus.v1.Cluster/GetSettings", |_| Route::Catalog);
 unary!(read v1::ChangeSettingsRequest => v1::ChangeSettingsResponse, "/cirrus.v1.Cluster/ChangeSettings", |_| Route::Catalog);
 unary!(read v1::FinalizeUpgradeRequest => v1::FinalizeUpgradeResponse, "/cirrus.v1.Cluster/FinalizeUpgrade", |_| Route::Catalog);
+unary!(slow v1::RecoverRequest => v1::RecoverResponse, "/cirrus.v1.Cluster/Recover");
+unary!(slow v1::CreateBackupRequest => v1::CreateBackupResponse, "/cirrus.v1.Backups/CreateBackup");
+unary!(slow v1::GetBackupStatusRequest => v1::GetBackupStatusResponse, "/cirrus.v1.Backups/GetBackupStatus");
+unary!(read v1::ScheduleBackupsRequest => v1::ScheduleBackupsResponse, "/cirrus.v1.Backups/ScheduleBackups", |_| Route::Catalog);
+unary!(read v1::StopBackupsRequest => v1::StopBackupsResponse, "/cirrus.v1.Backups/StopBackups", |_| Route::Catalog);
+unary!(slow v1::HistoryGetRequest => v1::HistoryGetResponse, "/cirrus.v1.History/Get");
+unary!(slow v1::HistoryQueryRequest => v1::HistoryQueryResponse, "/cirrus.v1.History/Query");
 unary!(write SqlExecuteRequest => SqlExecuteResponse, "/cirrus.v1.Sql/Execute", |request| user(request.database.as_ref()));
 unary!(read SqlQueryRequest => SqlQueryResponse, "/cirrus.v1.Sql/Query", |request| user(request.database.as_ref()));
 unary!(write SqlRemoveRequest => SqlRemoveResponse, "/cirrus.v1.Sql/Remove", |request| user(request.database.as_ref()));

@@ -6,9 +6,9 @@ use bytes::{Bytes, BytesMut};
 use cirrus_proto::v1::{
     SqlDatabase, SqlDescribeRequest, SqlDescribeResponse, SqlExecuteRequest, SqlExecuteResponse, SqlExportRequest,
     SqlExportResponse, SqlGetSchemaRequest, SqlImportRequest, SqlImportResponse, SqlListRequest, SqlListResponse,
-    SqlListSchemasRequest, SqlMigrateDatabasesRequest, SqlMigrateDatabasesResponse, SqlPutSchemaRequest,
-    SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlQueryRequest, SqlQueryResponse, SqlRemoveRequest,
-    SqlSchema, SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlStatement,
+    SqlListSchemasRequest, SqlListSchemasResponse, SqlMigrateDatabasesRequest, SqlMigrateDatabasesResponse,
+    SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlQueryRequest, SqlQueryResponse,
+    SqlRemoveRequest, SqlSchema, SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlStatement,
 };
 use http::uri::PathAndQuery;
 use tokio::time::{Instant, timeout_at};
@@ -76,7 +76,12 @@ impl Client {
 
     /// Returns the schemas of all dbnames, without their DDL.
     pub async fn list_schemas(&self) -> Result<Vec<SqlSchema>, ClientError> {
-        Ok(self.execute(SqlListSchemasRequest {}).await?.schemas)
+        Ok(self.list_schemas_with_dbfiles().await?.schemas)
+    }
+
+    /// Like [`Client::list_schemas`], with the dbfiles that clients may use through POST /sphivedb.
+    pub async fn list_schemas_with_dbfiles(&self) -> Result<SqlListSchemasResponse, ClientError> {
+        self.execute(SqlListSchemasRequest {}).await
     }
 
     /// Counts the databases of a dbname by schema version.
@@ -130,10 +135,20 @@ impl Client {
 
     /// Stores a SQLite file as a new database. Makes only one attempt; if its outcome is unknown, check with [`Client::describe_database`].
     pub async fn import_database(&self, database: SqlDatabase, file: Bytes) -> Result<SqlImportResponse, ClientError> {
+        self.import_migrated_database(database, file, 0).await
+    }
+
+    /// Like [`Client::import_database`], for a file that has had its schema's migrations up to this number.
+    pub async fn import_migrated_database(
+        &self,
+        database: SqlDatabase,
+        file: Bytes,
+        migration: u64,
+    ) -> Result<SqlImportResponse, ClientError> {
         let limit = self.timeout();
         let deadline = Instant::now() + limit;
         let node = self.router().choose(user(Some(&database)), None);
-        let imported = match timeout_at(deadline, import(&node, database, file, limit)).await {
+        let imported = match timeout_at(deadline, import(&node, database, file, migration, limit)).await {
             Ok(imported) => imported,
             Err(_) => Err(Trouble::TimedOut(limit)),
         };
@@ -159,12 +174,14 @@ async fn import(
     node: &Arc<Node>,
     database: SqlDatabase,
     file: Bytes,
+    migration: u64,
     limit: std::time::Duration,
 ) -> Result<SqlImportResponse, Trouble> {
     let connection = node.connection(limit).await.map_err(Trouble::NotSent)?;
-    let mut messages = vec![SqlImportRequest { database: Some(database), chunk: Bytes::new() }];
+    let mut messages = vec![SqlImportRequest { database: Some(database), chunk: Bytes::new(), migration }];
     let chunk = |start: usize| SqlImportRequest {
         database: None,
+        migration: 0,
         chunk: file.slice(start..file.len().min(start + CHUNK_BYTES)),
     };
     messages.extend((0..file.len()).step_by(CHUNK_BYTES).map(chunk));

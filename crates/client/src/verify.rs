@@ -1,12 +1,7 @@
 //! Compares replicas. This takes as long as reading them completely.
 
 use cirrus_proto::v1::{VerifyOutcome, VerifyRequest, VerifyResponse};
-use tokio::time::{timeout, timeout_at};
-use tonic::{Request, Streaming};
 
-use crate::attempt::{next_message, open_stream};
-use crate::policy::Trouble;
-use crate::request::Route;
 use crate::{Client, ClientError};
 
 const VERIFY: &str = "/cirrus.v1.Cluster/Verify";
@@ -20,23 +15,11 @@ impl Client {
         request: VerifyRequest,
         mut found: impl FnMut(VerifyResponse),
     ) -> Result<(), ClientError> {
-        let limit = self.timeout();
-        let mut retry = self.retry(false, true);
-        let mut node = self.router().choose(Route::Any, None);
-        let mut shards: Streaming<VerifyResponse> = loop {
-            let opening = open_stream(&node, limit, VERIFY, Request::new(request.clone()));
-            match timeout_at(retry.deadline, opening).await.unwrap_or(Err(Trouble::TimedOut(limit))) {
-                Ok(shards) => break shards,
-                Err(trouble) => node = self.recover(&mut retry, Route::Any, &node, trouble).await?,
-            }
-        };
-        let broken = |trouble: Trouble| trouble.into_error(node.address(), false);
-        let silent = |_| broken(Trouble::TimedOut(limit));
-        while let Some(shard) = timeout(limit, next_message(&mut shards)).await.map_err(silent)?.map_err(broken)? {
+        self.run_job(VERIFY, &request, |shard: VerifyResponse| {
             if shard.outcome() != VerifyOutcome::UnderWay {
                 found(shard);
             }
-        }
-        Ok(())
+        })
+        .await
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! This crate routes requests to their shard's leader (`routing`, `forward`), serves requests that span shards or nodes (`requests`),
 //! decides where replicas belong (`survey`, `planning`), joins or creates a cluster, and maintains the shards that the node leads
-//! (`upkeep`). `cirrus-evaluator` runs the shards' commands. This crate does not depend on the gRPC handlers.
+//! (`upkeep`). It writes backups (`backup`), and reads and restores the past (`history`). `cirrus-evaluator` runs the shards' commands.
+//! This crate does not depend on the gRPC handlers.
 //!
 //! Invariants:
 //! - A command is retried only if its failure proves that nothing happened, or if its request id prevents a second effect.
@@ -12,8 +13,11 @@
 //! Next stop on a request's path: `cirrus-replication`, whose executor calls `cirrus-evaluator`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+mod backup;
 mod command_shard;
+pub mod doctor;
 mod forward;
+mod history;
 mod node;
 mod planning;
 mod readiness;
@@ -27,6 +31,7 @@ pub mod trace_context;
 mod upkeep;
 
 pub use cirrus_replication::Timing;
+pub use history::{Follower, RestoreProgress};
 pub use node::{ClusterNode, NodeConfig};
 pub use planning::check_zone;
 pub use requests::MigrationProgress;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::backup::Archiver;
 use crate::forward::Forwarder;
 use crate::routing::LeaderHints;
 use crate::survey::SharedSurveys;
@@ -95,6 +96,12 @@ pub struct ClusterNode {
     pub(crate) hashing: Semaphore,
     /// Locked while a plan is computed for a request, so that such requests use at most one processor.
     pub(crate) forecasting: Arc<tokio::sync::Mutex<()>>,
+    /// Taken while a replica's log or state is read for a request, which needs some megabytes.
+    pub(crate) history_reads: Arc<Semaphore>,
+    /// By the id and the URL of their archives.
+    pub(crate) archivers: parking_lot::Mutex<BTreeMap<(u64, String), Arc<Archiver>>>,
+    /// A copy of the layout's field, which every request needs.
+    pub(crate) restore_token: AtomicU64,
     pub(crate) surveys: SharedSurveys,
     pub(crate) hints: LeaderHints,
     pub(crate) limits: CurrentLimits,
@@ -135,6 +142,22 @@ impl ClusterNode {
             Failure::new(Reason::NotReady, "this node does not belong to a cluster yet")
                 .retry_after(Duration::from_millis(200))
         })
+    }
+
+    /// Returns the time on the node's clock, in Unix milliseconds.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.replication.clock().now().now_ms
+    }
+
+    /// Refuses a request that needs a higher feature level than the cluster has.
+    pub(crate) fn check_feature_level(&self, needed: u32) -> Result<(), Failure> {
+        let level = self.replication.feature_level().max(1);
+        let text = || {
+            format!(
+                "this needs feature level {needed}, and the cluster is still at level {level}: see `cirrus upgrade status`"
+            )
+        };
+        if level < needed { Err(Failure::new(Reason::ChangeRefused, text())) } else { Ok(()) }
     }
 
     /// Returns the node's Raft groups, for requests from its peers.

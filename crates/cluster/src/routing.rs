@@ -81,7 +81,8 @@ impl ClusterNode {
     /// Like [`Shard::submit`]; PROCEDURE_SUSPENDED, LIBRARY_BUDGET_EXCEEDED.
     pub fn submit(&self, shard_id: u32, command: Command, deadline: Instant) -> Option<Result<Submitted, Failure>> {
         let shard = self.local_leader(shard_id)?;
-        Some(self.evaluators.admit(&shard, &command).and_then(|()| shard.submit(command, deadline)))
+        let admitted = self.check_open(Some(&command)).and_then(|()| self.evaluators.admit(&shard, &command));
+        Some(admitted.and_then(|()| shard.submit(command, deadline)))
     }
 
     /// Runs a command on its shard's leader. If `may_forward` is set, the leader may be another node, and during an election the command
@@ -136,6 +137,7 @@ impl ClusterNode {
         command: Arc<Command>,
         deadline: Instant,
     ) -> Result<Routed<Executed>, Failure> {
+        self.check_open(Some(&command))?;
         self.evaluators.admit(shard, &command)?;
         self.evaluators.entry_applied(&command, deadline).await?;
         Ok(Routed { value: shard.execute(command, deadline).await?, leader_address: None })
@@ -169,6 +171,7 @@ impl ClusterNode {
         deadline: Instant,
         may_forward: bool,
     ) -> Result<Routed<QueryResult>, Failure> {
+        self.check_open(None)?;
         let consistency = query.consistency();
         let is_here = |shard: &Shard| may_read(shard, consistency);
         loop {

@@ -22,6 +22,8 @@ use crate::survey::SharedSurveys;
 use crate::upkeep::{bootstrap, identity, placement, schedule_metrics, schedule_runner, state_metrics, sweep};
 use crate::upkeep::{layout, leftovers, new_replicas, planner, removal, split_reasons, trends};
 
+const HISTORY_READS_MAX: usize = 8;
+
 impl ClusterNode {
     /// Opens the node's storage and starts its replicas. A new node then creates or joins a cluster in the background. Until that is done,
     /// [`ClusterNode::not_ready`] returns what the node is waiting for.
@@ -109,6 +111,9 @@ impl ClusterNode {
             found_nodes: parking_lot::Mutex::default(),
             waits_for: parking_lot::Mutex::default(),
             hashing: Semaphore::new(1),
+            history_reads: Arc::new(Semaphore::new(HISTORY_READS_MAX)),
+            archivers: parking_lot::Mutex::default(),
+            restore_token: Default::default(),
             forecasting: Arc::default(),
             surveys: SharedSurveys::default(),
             hints: LeaderHints::default(),
@@ -136,6 +141,7 @@ impl ClusterNode {
         tasks.spawn(split_reasons::watch_load(node.clone()));
         tasks.spawn(split_reasons::watch_size(node.clone()));
         tasks.spawn(leftovers::run(node.clone()));
+        tasks.spawn(crate::backup::run(node.clone()));
         tasks.spawn(sweep::run(node.clone()));
         tasks.spawn(state_metrics::run(node.clone()));
         tasks.spawn(schedule_runner::run(node.clone()));

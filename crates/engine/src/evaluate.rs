@@ -6,7 +6,7 @@ use cirrus_proto::internal::v1::{Command, Reply, reply};
 use cirrus_proto::v1::{SqlExecuteRequest, SqlExecuteResponse};
 
 use crate::batch::evaluate_batch;
-use crate::{Transaction, commands, split, sweep, transact};
+use crate::{Transaction, archiving, commands, split, sweep, transact};
 
 /// Runs a key-value command, or a sweep, which removes expired data. Adds the command's writes to the transaction, and returns its reply.
 /// If the command fails, the transaction stays as it was. Procedure calls, SQL, batches with SQL and catalog commands are evaluated
@@ -35,6 +35,7 @@ fn run(command: &Command, tx: &mut Transaction<'_>) -> Result<reply::Kind, Failu
         Some(Kind::Transact(request)) => reply::Kind::Transact(transact::transact(request, tx)?),
         Some(Kind::SweepExpired(request)) => reply::Kind::Sweep(sweep::sweep(request, tx)?),
         Some(Kind::SplitShard(request)) => reply::Kind::Done(split::split(request, tx)?),
+        Some(Kind::NoteArchive(request)) => reply::Kind::Done(archiving::note(request, tx)?),
         Some(
             Kind::Call(_)
             | Kind::UploadLibrary(_)
@@ -55,6 +56,9 @@ fn run(command: &Command, tx: &mut Transaction<'_>) -> Result<reply::Kind, Failu
             | Kind::CreateCluster(_)
             | Kind::ChangeLayout(_)
             | Kind::SweepLeftovers(_)
+            | Kind::SweepPages(_)
+            | Kind::Load(_)
+            | Kind::RestoreUser(_)
             | Kind::RequireCatalog(_),
         ) => return Err(Failure::internal("the command is not the engine's to evaluate")),
         None => return Err(Failure::invalid_field("kind", "no command is set")),

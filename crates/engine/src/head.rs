@@ -30,6 +30,17 @@ pub struct ShardHead {
     pub expiring_values: u64,
     /// The shard's slots, if it has taken part in a split. Otherwise no shard map, however old, sends it the keys of another shard.
     pub own_slots: Option<OwnSlots>,
+    /// The user who is being restored. This is not stored, so it is lost together with the leadership.
+    pub guard: Option<Guard>,
+}
+
+/// Stays in a leader's head until data in one slot changes. The restore of a user can thus tell that it has missed nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Guard {
+    pub(crate) token: u64,
+    pub(crate) slot: u16,
+    /// Whether keys that exist may change. Databases that exist always may.
+    pub(crate) creations_only: bool,
 }
 
 impl ShardHead {
@@ -38,15 +49,24 @@ impl ShardHead {
 
     /// Loads the head from a shard's state. For a new shard, all its fields are 0.
     pub fn load(view: &dyn View) -> Result<ShardHead, Failure> {
-        let Some(stored) = view.get(Table::Meta, Self::KEY)? else { return Ok(ShardHead::default()) };
+        view.get(Table::Meta, Self::KEY)?.map_or(Ok(ShardHead::default()), Self::decode)
+    }
+
+    /// Returns the head that an effect stores, if it stores one.
+    pub fn stored_by(effect: &Effect) -> Result<Option<ShardHead>, Failure> {
+        let stored = effect::value_after(effect).filter(|_| effect.table() == Table::Meta && effect.key == Self::KEY);
+        stored.cloned().map(Self::decode).transpose()
+    }
+
+    fn decode(stored: Bytes) -> Result<ShardHead, Failure> {
         let StoredHead { clock_ms, revision, catalog_index, expiring_values, own_slots } =
             StoredHead::decode(stored).map_err(|error| Failure::internal(format!("the stored head: {error}")))?;
-        Ok(ShardHead { clock_ms, revision, catalog_index, expiring_values, own_slots })
+        Ok(ShardHead { clock_ms, revision, catalog_index, expiring_values, own_slots, guard: None })
     }
 
     /// Returns the effect that stores the head.
     pub fn effect(&self) -> Effect {
-        let ShardHead { clock_ms, revision, catalog_index, expiring_values, own_slots } = *self;
+        let ShardHead { clock_ms, revision, catalog_index, expiring_values, own_slots, guard: _ } = *self;
         let stored = StoredHead { clock_ms, revision, catalog_index, expiring_values, own_slots };
         effect::put(Table::Meta, Bytes::from_static(Self::KEY), stored.encode_to_vec().into())
     }
@@ -68,7 +88,7 @@ mod tests {
     fn a_stored_head_loads_as_it_was_and_a_new_shard_starts_at_zero() {
         let mut view = MemoryView::new();
         assert_eq!(ShardHead::load(&view).unwrap(), ShardHead::default());
-        let head = ShardHead { clock_ms: 5, revision: 6, catalog_index: 7, expiring_values: 8, own_slots: None };
+        let head = ShardHead { clock_ms: 5, revision: 6, catalog_index: 7, expiring_values: 8, ..ShardHead::default() };
         view.apply(&[head.effect()]);
         assert_eq!(ShardHead::load(&view).unwrap(), head);
     }

@@ -43,6 +43,10 @@ pub fn keys(command: &Command) -> impl Iterator<Item = &Bytes> {
             | Kind::RequireCatalog(_)
             | Kind::SplitShard(_)
             | Kind::SweepLeftovers(_)
+            | Kind::SweepPages(_)
+            | Kind::NoteArchive(_)
+            | Kind::Load(_)
+            | Kind::RestoreUser(_)
             | Kind::SweepExpired(_),
         )
         | None => (None, None, None),
@@ -83,6 +87,8 @@ pub fn slots_of_command(command: &Command) -> impl Iterator<Item = SlotRange> {
     let stated = match &command.kind {
         Some(Kind::RequireCatalog(request)) => request.slots,
         Some(Kind::RunSchedule(request)) => request.slots,
+        Some(Kind::Load(request)) => request.slots,
+        Some(Kind::RestoreUser(request)) => Some(SlotRange::of_user(&request.user)),
         _ => None,
     };
     let of_users = databases(command).map(|database| SlotRange::of_user(&database.user));

@@ -29,6 +29,7 @@
 //!
 //! Next, read the shard executor in `cirrus-replication`, which proposes the effects.
 
+pub mod archiving;
 mod batch;
 mod bounds;
 mod commands;
@@ -43,6 +44,8 @@ mod merge;
 mod number;
 mod overlay;
 mod reads;
+mod record;
+pub mod restoring;
 pub mod schedules;
 pub mod sessions;
 pub mod split;
@@ -58,12 +61,13 @@ pub use batch::{RunSql, evaluate_batch, has_sql};
 pub use bounds::check_key;
 pub use evaluate::evaluate;
 pub use expiry::ExpiryCheck;
-pub use head::{Moment, ShardHead};
+pub use head::{Guard, Moment, ShardHead};
 pub use keys::{databases, keys, routing_key, slots_of_command, slots_of_query};
 pub use memory::MemoryView;
 pub use number::parse_integer;
 pub use overlay::{Overlaid, Overlay};
 pub use reads::{get, shard_scan};
+pub use record::record_of;
 pub use transaction::{Savepoint, Transaction, Value};
 pub use validate::{named_database, statements, validate};
 pub use view::{View, ViewError, Visit};

@@ -1,4 +1,4 @@
-//! A shard's state in memory, for tests and for trying out procedures.
+//! A shard's state in memory, for tests, for trying out procedures, and for parts of the past.
 
 use std::collections::BTreeMap;
 
@@ -29,6 +29,11 @@ impl MemoryView {
                 None => table.remove(&applied.key),
             };
         }
+    }
+
+    /// Returns the pairs in a table.
+    pub fn table(&self, table: Table) -> &BTreeMap<Bytes, Bytes> {
+        &self.tables[table]
     }
 
     /// Returns the number of keys in a table.

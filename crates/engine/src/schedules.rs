@@ -71,6 +71,11 @@ impl Next {
     }
 }
 
+/// Returns the name of the schedule whose progress has this key in `TABLE_META`; `None` for other keys.
+pub fn name_of_progress(key: &[u8]) -> Option<&[u8]> {
+    key.strip_prefix(PREFIX)
+}
+
 /// Returns the schedule's next step at this moment, given its progress.
 pub fn next(schedule: &Schedule, progress: Option<&ScheduleProgress>, now_ms: u64) -> Next {
     let last = progress.and_then(|progress| progress.last_run.as_ref()).map_or(0, |run| run.tick);

@@ -42,6 +42,7 @@
 //! committed.
 
 mod layout;
+mod merge;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::command::Kind;
@@ -53,6 +54,8 @@ use sha2::{Digest, Sha256};
 
 use crate::Transaction;
 use crate::sweep::{Budget, first_keys};
+
+pub use self::merge::merge;
 
 /// Maximum number of acknowledged replies that one request removes. It is above 1, so that a backlog shrinks.
 const DROPS_PER_REQUEST: usize = 16;
@@ -99,7 +102,11 @@ pub fn request_id(command: &Command) -> Option<&RequestId> {
         Kind::ScheduleProcedure(request) => request.request_id.as_ref(),
         Kind::DeleteSchedule(request) => request.request_id.as_ref(),
         Kind::SetLibraryLimits(request) => request.request_id.as_ref(),
+        Kind::Load(request) => request.request_id.as_ref(),
         Kind::RegisterNode(_)
+        | Kind::NoteArchive(_)
+        | Kind::RestoreUser(_)
+        | Kind::SweepPages(_)
         | Kind::CreateCluster(_)
         | Kind::ChangeLayout(_)
         | Kind::RequireCatalog(_)
@@ -321,8 +328,12 @@ fn fingerprint(command: &Command) -> [u8; 32] {
         Some(Kind::ScheduleProcedure(request)) => request.request_id = None,
         Some(Kind::DeleteSchedule(request)) => request.request_id = None,
         Some(Kind::SetLibraryLimits(request)) => request.request_id = None,
+        Some(Kind::Load(request)) => request.request_id = None,
         Some(
             Kind::RegisterNode(_)
+            | Kind::NoteArchive(_)
+            | Kind::RestoreUser(_)
+            | Kind::SweepPages(_)
             | Kind::CreateCluster(_)
             | Kind::ChangeLayout(_)
             | Kind::RequireCatalog(_)

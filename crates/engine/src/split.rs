@@ -51,7 +51,7 @@ pub(crate) fn split(request: &SplitShard, tx: &mut Transaction<'_>) -> Result<Do
             return Err(Failure::invalid_field("slots", format!("must be the shard's own, {}", own.range())));
         }
         _ => {
-            tx.set_own_slots(halves(request)?[0]);
+            tx.head_mut().own_slots = Some(halves(request)?[0]);
             tx.write_unlimited(Table::Meta, SWEPT_KEY, None);
         }
     }
@@ -128,6 +128,6 @@ pub fn sweep_leftovers(tx: &mut Transaction<'_>, slot_of_sql_key: SlotOfSqlKey) 
         }
     }
     tx.write_unlimited(Table::Meta, SWEPT_KEY, next.map(|next| next.encode_to_vec().into()));
-    tx.set_own_slots(OwnSlots { has_leftovers: outcome.more, ..own });
+    tx.head_mut().own_slots = Some(OwnSlots { has_leftovers: outcome.more, ..own });
     Ok(outcome)
 }

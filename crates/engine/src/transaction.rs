@@ -3,9 +3,9 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{Effect, OwnSlots, Table};
+use cirrus_proto::internal::v1::{Effect, Table};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, routing};
 
 use crate::bounds::{check_key, check_value};
 use crate::encoding::{decode_header, decode_value, encode_value, expiry_key};
@@ -24,6 +24,13 @@ pub struct Value {
     pub expires_at_ms: u64,
     /// Flags that the shard stores for the client, but does not interpret.
     pub flags: u32,
+}
+
+impl Value {
+    /// Whether two values differ at most in their versions.
+    pub fn has_contents_of(&self, other: &Value) -> bool {
+        (&self.value, self.expires_at_ms, self.flags) == (&other.value, other.expires_at_ms, other.flags)
+    }
 }
 
 /// A view of the applied state, with the effects in flight and the command's own writes on top.
@@ -236,6 +243,7 @@ impl<'v> Transaction<'v> {
     ) -> Result<u64, Failure> {
         check_key(&key, &self.limits)?;
         check_value(&value, &self.limits)?;
+        self.note_change(&key)?;
         let version = self.head.revision + 1;
         let encoded = encode_value(Value { value, version, expires_at_ms, flags });
         self.write(Table::Data, key.clone(), encoded)?;
@@ -246,6 +254,7 @@ impl<'v> Transaction<'v> {
 
     /// Removes a value that the caller has read.
     pub(crate) fn remove_value(&mut self, key: Bytes, stored: &Value) -> Result<(), Failure> {
+        self.note_change(&key)?;
         self.remove(Table::Data, key.clone())?;
         self.move_expiry(&key, stored.expires_at_ms, 0);
         Ok(())
@@ -264,8 +273,29 @@ impl<'v> Transaction<'v> {
         debug_assert!(written.is_ok(), "no write set holds more than usize::MAX bytes");
     }
 
-    pub(crate) fn set_own_slots(&mut self, own: OwnSlots) {
-        self.head.own_slots = Some(own);
+    /// Drops the [`Guard`](crate::Guard) if it covers a key that is about to change.
+    fn note_change(&mut self, key: &[u8]) -> Result<(), Failure> {
+        if let Some(guard) = self.head.guard
+            && guard.slot == routing::slot(key)
+            && !(guard.creations_only && self.read(Table::Data, key)?.is_some())
+        {
+            self.head.guard = None;
+        }
+        Ok(())
+    }
+
+    /// Drops the [`Guard`](crate::Guard) if it covers the slot of a new database.
+    pub fn note_new_database(&mut self, slot: u16) {
+        self.head.guard.take_if(|guard| guard.slot == slot);
+    }
+
+    /// Allows values and write sets of this size.
+    pub(crate) fn raise_limits(&mut self, bytes: usize) {
+        self.limits = Limits { value_bytes: bytes, write_set_bytes: bytes, ..self.limits };
+    }
+
+    pub(crate) fn head_mut(&mut self) -> &mut ShardHead {
+        &mut self.head
     }
 
     pub(crate) fn set_admitted(&mut self, admitted: Admitted) {
@@ -277,7 +307,7 @@ impl<'v> Transaction<'v> {
     }
 
     /// Updates the expiry index after a value was written. Does not check the write-set limit, so that it cannot fail after that write.
-    fn move_expiry(&mut self, key: &Bytes, from_ms: u64, to_ms: u64) {
+    pub(crate) fn move_expiry(&mut self, key: &Bytes, from_ms: u64, to_ms: u64) {
         if from_ms == to_ms {
             return;
         }

@@ -1,6 +1,7 @@
 //! The evaluator of one shard. Runs key-value commands, procedure calls, schedules, SQL and, on shard 0, the catalog's commands. A command
 //! with a request id takes effect at most once.
 
+mod restores;
 mod scheduled;
 
 use std::sync::Arc;
@@ -51,6 +52,9 @@ impl ShardEvaluator {
                 transaction.require_catalog(request.catalog_index);
                 Ok(evaluated(reply::Kind::Done(pb::Done {})))
             }
+            (Some(Kind::Load(request)), shard_id) if request.slots.is_none() == (shard_id == CATALOG_SHARD) => {
+                Ok(evaluated(restores::load(request, transaction)?))
+            }
             (Some(kind), CATALOG_SHARD) => self.change_catalog(kind, command, transaction),
             (Some(kind), _) => self.run_on_data(kind, command, transaction, place),
             (None, _) => Ok(Evaluated { reply: evaluate(command, transaction)?, procedure: None }),
@@ -97,6 +101,8 @@ impl ShardEvaluator {
             Kind::SweepLeftovers(_) => {
                 reply::Kind::Sweep(split::sweep_leftovers(transaction, cirrus_sql::slot_of_key)?)
             }
+            Kind::SweepPages(_) => reply::Kind::Sweep(cirrus_sql::sweep_page_sets(transaction)?),
+            Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
             Kind::Batch(request) if has_sql(request) => self.sql.batch(request, transaction)?,
             Kind::SqlExecute(command) => self.sql.execute(command, transaction)?,
             Kind::SqlRemove(command) => self.sql.remove(command, transaction)?,
@@ -171,6 +177,9 @@ impl Evaluator for ShardEvaluator {
                 | Kind::SqlUpgrade(_)
                 | Kind::SqlPutSchema(_)
                 | Kind::SweepLeftovers(_)
+                | Kind::SweepPages(_)
+                | Kind::Load(_)
+                | Kind::RestoreUser(_)
                 | Kind::UploadLibrary(_),
             ) => true,
             _ => false,

@@ -2,7 +2,8 @@
 
 /// The level of version 0.1.
 pub const FIRST: u32 = 1;
-/// The level of version 0.2. The catalog has a layout, replicas move, and followers replace a dead leader early.
+/// The level of version 0.2. The catalog has a layout, replicas move, followers replace a dead leader early, and the history
+/// can be archived, followed and restored.
 pub const LAYOUT: u32 = 2;
 /// The highest level that this program supports.
 pub const MAX: u32 = LAYOUT;

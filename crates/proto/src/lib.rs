@@ -11,10 +11,12 @@
 //!
 //! Next stop on a request's path: `cirrus-client` sends it, `cirrus-server` receives it.
 
+pub mod change_json;
 mod codec;
 mod counted;
 pub mod failure;
 pub mod feature_level;
+pub mod history;
 pub mod json;
 pub mod limits;
 pub mod name;
@@ -25,6 +27,7 @@ pub mod settings;
 mod shard_map;
 mod slots;
 pub mod status;
+mod time;
 mod unsent;
 pub mod value;
 
@@ -33,6 +36,7 @@ pub use failure::Failure;
 pub use reason::{Advice, PROCEDURE_CODES, Reason, code_name};
 pub use request_shape::{check_link_message, expect_operations};
 pub use shard_map::{SHARDS_MAX, ShardMap};
+pub use time::{time, time_with_ms};
 pub use unsent::was_never_sent;
 
 /// The public API, package `cirrus.v1`.

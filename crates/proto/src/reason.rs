@@ -188,6 +188,12 @@ reasons! {
     NodeConflict = "NODE_CONFLICT", AlreadyExists, FixRequest;
     /// A change to the cluster's nodes, settings or feature level is not safe or not possible in the cluster's present state.
     ChangeRefused = "CHANGE_REFUSED", FailedPrecondition, FixRequest;
+    /// The history no longer reaches back to that moment or position, or never did.
+    HistoryPurged = "HISTORY_PURGED", OutOfRange, FixRequest;
+    /// The place for backups cannot be read or written at the moment.
+    ArchiveUnavailable = "ARCHIVE_UNAVAILABLE", Unavailable, Retry;
+    /// A file of a backup or of the archive is damaged or missing.
+    ArchiveDamaged = "ARCHIVE_DAMAGED", DataLoss, Report;
     /// There is an error in the node itself, such as a storage error or a broken invariant.
     Internal = "INTERNAL", Internal, Report;
 }

@@ -56,6 +56,20 @@ pub const SPLIT_BUSY_PERCENT: Definition = Definition {
     default: Some(70),
     meaning: "load above which a shard splits; 0: never",
 };
+/// Each node's budget for copying its shards to a backup.
+pub const BACKUP_MIB_PER_SECOND: Definition = Definition {
+    name: "backup_mib_per_second",
+    range: 1..=65_536,
+    default: Some(8),
+    meaning: "rate at which each node reads its data for a backup",
+};
+/// How often each shard's new log entries are written to the archive.
+pub const ARCHIVE_INTERVAL_MS: Definition = Definition {
+    name: "archive_interval_ms",
+    range: 200..=3_600_000,
+    default: Some(3000),
+    meaning: "time between two writes of a shard's log to the archive",
+};
 const VALUE_BYTES: Definition = Definition {
     name: "limits.value_bytes",
     range: 1024..=BYTES_MAX,
@@ -77,13 +91,15 @@ const LIBRARY_BYTES: Definition = Definition {
 };
 
 /// All settings.
-pub static ALL: [Definition; 9] = [
+pub static ALL: [Definition; 11] = [
     REPLICATION_FACTOR,
     REPLACE_AFTER_SECONDS,
     MOVES_MAX,
     TRANSFER_MIB_PER_SECOND,
     SPLIT_MIB,
     SPLIT_BUSY_PERCENT,
+    BACKUP_MIB_PER_SECOND,
+    ARCHIVE_INTERVAL_MS,
     VALUE_BYTES,
     WRITE_SET_BYTES,
     LIBRARY_BYTES,

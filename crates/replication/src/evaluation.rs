@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use cirrus_engine::{Overlay, ShardHead, Transaction, View, split};
+use cirrus_engine::{Overlay, ShardHead, Transaction, View, record_of, split};
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::command::Kind;
@@ -101,7 +101,7 @@ impl From<Failure> for Stopped {
 pub struct Evaluated {
     /// The reply for the client, to be sent once the effects are committed.
     pub reply: Reply,
-    /// The procedure and version that ran, for the audit trail.
+    /// The procedure and version that ran, for the history.
     pub procedure: Option<(String, u64)>,
 }
 
@@ -125,7 +125,7 @@ pub(crate) struct Leadership {
 /// The results of the commands that were evaluated for one proposal.
 pub(crate) struct Batch {
     pub(crate) effects: Vec<pb::Effect>,
-    pub(crate) provenance: Vec<pb::Provenance>,
+    pub(crate) commands: Vec<pb::CommandRecord>,
     pub(crate) replies: Vec<PendingReply>,
     /// The shard's slots, if the last command has changed them, and the new shard's head if that command was a split.
     pub(crate) own_slots: Option<pb::OwnSlots>,
@@ -388,9 +388,15 @@ impl<E: Evaluator> Bench<E> {
             batch.own_slots = head.own_slots;
         }
         leading.head = head;
-        if let Some((procedure, library_version)) = evaluated.procedure {
+        if !effects.is_empty() {
+            let (procedure, library_version) = evaluated.procedure.unwrap_or_default();
             let effect_count = effects.len() as u32;
-            batch.provenance.push(pb::Provenance { procedure, library_version, effect_count });
+            batch.commands.push(pb::CommandRecord {
+                procedure,
+                library_version,
+                effect_count,
+                ..record_of(&envelope.command)
+            });
         }
         leading.overlay.push(leading.sequence + 1, &effects);
         batch.bytes += effects.iter().map(effect_bytes).sum::<usize>();
@@ -403,7 +409,7 @@ impl Batch {
     fn new() -> Self {
         Batch {
             effects: Vec::new(),
-            provenance: Vec::new(),
+            commands: Vec::new(),
             replies: Vec::new(),
             own_slots: None,
             new_shard_head: None,

@@ -203,12 +203,13 @@ impl<E: Evaluator> Executor<E> {
 
     async fn propose(&mut self, leading: &mut Leadership, batch: Batch) {
         let (term, sequence) = (leading.term, leading.sequence + 1);
-        let Batch { effects, provenance, own_slots, new_shard_head, .. } = batch;
+        let Batch { effects, commands, own_slots, new_shard_head, .. } = batch;
         if new_shard_head.is_some() {
             leading.split_sequence = Some(sequence);
             self.splits.set_proposed_in(Some(term));
         }
-        let proposal = pb::Proposal { term, sequence, effects, provenance, own_slots, new_shard_head };
+        let clock_ms = leading.head.clock_ms;
+        let proposal = pb::Proposal { term, sequence, effects, commands, own_slots, new_shard_head, clock_ms };
         for pending in &batch.replies {
             tracing::debug!(parent: &pending.span, sequence, "propose");
         }

@@ -48,6 +48,7 @@ mod outbox;
 mod ownership;
 mod peer_records;
 mod peers;
+mod positions;
 mod read_index;
 mod replication;
 mod retention;

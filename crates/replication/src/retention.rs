@@ -80,6 +80,8 @@ pub(crate) struct Standing {
     pub(crate) purged: Option<u64>,
     /// For a leader: the reachable followers, each with its last entry, or with the last entry of the snapshot that it is receiving.
     pub(crate) followers: Vec<(u64, u64)>,
+    /// The last entry that all archives have. Every replica keeps the later ones as if a follower needed them, since it may lead next.
+    pub(crate) archived: Option<u64>,
 }
 
 /// The next steps that keep a log short.
@@ -105,7 +107,7 @@ impl Plan {
         let wanted = by_bytes.max(snapshot.checked_sub(bounds.keep_entries)).unwrap_or(0);
         // A follower that needs entries which are already purged gets a snapshot instead, so the log need not keep any entries for it.
         let following = || standing.followers.iter().filter(|(_, has)| *has >= purged);
-        let needed = following().map(|(_, has)| *has).min().unwrap_or(u64::MAX);
+        let needed = following().map(|(_, has)| *has).chain(standing.archived).min().unwrap_or(u64::MAX);
         let most = log.index_before(standing.last, bounds.catch_up_bytes).unwrap_or(0).min(snapshot);
         let upto = wanted.min(needed).max(most);
         if upto <= purged {
@@ -147,7 +149,7 @@ mod tests {
 
     fn at(last: u64, snapshot: u64, purged: u64, followers: &[(u64, u64)]) -> Standing {
         let (snapshot, purged) = (Some(snapshot), Some(purged));
-        Standing { last, applied: last, snapshot, purged, followers: followers.to_vec() }
+        Standing { last, applied: last, snapshot, purged, followers: followers.to_vec(), archived: None }
     }
 
     fn purge(upto: u64) -> Plan {
@@ -180,6 +182,14 @@ mod tests {
         assert_eq!(plan(at(149, 100, 30, &[(2, 149), (3, 30)])), Plan::default());
         assert_eq!(plan(at(340, 330, 30, &[(2, 340), (3, 30)])), Plan { left_behind: vec![3], ..purge(40) });
         assert_eq!(plan(at(149, 100, 30, &[(2, 149), (3, 29)])), purge(80), "it gets a snapshot in any case");
+    }
+
+    #[test]
+    fn entries_stay_for_an_archive_until_they_are_too_many() {
+        let archived = |index, standing| plan(Standing { archived: Some(index), ..standing });
+        assert_eq!(archived(30, at(149, 100, 10, &[])), purge(30));
+        assert_eq!(archived(5, at(149, 100, 10, &[])), Plan::default(), "a new shard has its parent's index");
+        assert_eq!(archived(30, at(340, 330, 30, &[])), purge(40));
     }
 
     #[test]

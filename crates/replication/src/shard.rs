@@ -1,6 +1,7 @@
 //! A shard's replica on this node: its group, its state and its executor.
 
 mod divergence;
+mod history;
 mod leadership;
 mod reads;
 mod report;
@@ -37,6 +38,7 @@ use crate::log::LogStore;
 use crate::mailbox::{CommandResult, Envelope, Mailbox, Message};
 use crate::network::NetworkFactory;
 use crate::node::Node;
+use crate::positions::Positions;
 use crate::read_index::{LedShard, ReadIndex};
 use crate::sleep::Sleep;
 use crate::split::Splits;
@@ -68,6 +70,7 @@ pub struct Shard {
     load: Arc<Load>,
     reads: Arc<ReadIndex>,
     applied: Arc<AppliedIndex>,
+    positions: Arc<Positions>,
     apply_stops: Arc<ApplyStops>,
     leader: watch::Receiver<LeaderView>,
     stopping: AtomicBool,
@@ -144,7 +147,7 @@ impl Shard {
             splits.clone(),
         )
         .map_err(|error| Failure::internal(format!("shard {shard_id}: {error}")))?;
-        let log = context.log.shard(shard_id);
+        let (log, positions) = (context.log.shard(shard_id), state_machine.positions());
         let replica_id = log.replica_id();
         let log_store = LogStore::new(log.clone(), state.clone(), context.completions.clone());
         let config =
@@ -216,6 +219,7 @@ impl Shard {
             load,
             reads: context.reads.clone(),
             applied,
+            positions,
             apply_stops,
             leader,
             stopping: AtomicBool::new(false),

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cirrus_engine::ShardHead;
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_storage::{ApplyBatch, ShardState, StorageError};
@@ -24,9 +25,11 @@ use tokio::task::JoinHandle;
 use crate::applied_index::AppliedIndex;
 use crate::convert::{Malformed, log_id_from_pb, log_id_to_pb, membership_to_pb, stored_membership_from_pb};
 use crate::log::into_io;
+use crate::positions::Positions;
 use crate::snapshot::{CurrentSnapshot, OwnState, SnapshotBuilder, SnapshotSource};
 use crate::split::Splits;
 use crate::state_hash::ApplyStops;
+use crate::state_view::StateView;
 use crate::types::{ApplyOutcome, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// The key of the fence in TABLE_META. The fence is the term and the sequence number of the last proposal that took effect.
@@ -45,6 +48,9 @@ pub(crate) struct StateMachine {
     applied: Arc<AppliedIndex>,
     stops: Arc<ApplyStops>,
     splits: Arc<Splits>,
+    /// The position after the last staged entry, apart from its index and fence.
+    position: pb::LogCursor,
+    positions: Arc<Positions>,
     /// The last write of buffered effects to RocksDB, if it may still be running.
     write_back: Option<JoinHandle<Result<(), StorageError>>>,
     skipped: metrics::Counter,
@@ -64,7 +70,11 @@ impl StateMachine {
         splits.load(&state)?;
         applied.set_next(next_index(&state));
         let shard = shard_id.to_string();
+        let (position, positions) = (position_of(shard_id, &state, fence)?, Arc::new(Positions::default()));
+        positions.reset(position);
         Ok(StateMachine {
+            position,
+            positions,
             shard_id,
             state,
             fence,
@@ -77,6 +87,10 @@ impl StateMachine {
             skipped: metrics::counter!("cirrus_proposals_skipped_total", "shard" => shard.clone()),
             applied_proposals: metrics::counter!("cirrus_proposals_applied_total", "shard" => shard),
         })
+    }
+
+    pub(crate) fn positions(&self) -> Arc<Positions> {
+        self.positions.clone()
     }
 
     fn own(&self) -> OwnState {
@@ -113,6 +127,10 @@ impl StateMachine {
                 }
                 self.fence = pb::StoredFence { term: proposal.term, sequence: proposal.sequence };
                 self.applied_proposals.increment(1);
+                if !proposal.effects.is_empty() {
+                    self.position.clock_ms = self.position.clock_ms.max(proposal.clock_ms);
+                }
+                self.position.slots = proposal.own_slots.map(pb::OwnSlots::range).or(self.position.slots);
                 staged.batch.effects.extend(proposal.effects);
                 staged.proposals += 1;
                 (staged.own_slots, staged.new_shard_head) = (proposal.own_slots, proposal.new_shard_head);
@@ -146,6 +164,7 @@ impl StateMachine {
             self.flush().await?;
         }
         self.write_back_if_due().await?;
+        self.positions.advance(pb::LogCursor { index: applied_index, fence: Some(self.fence), ..self.position });
         self.applied.set_next(applied_index + 1);
         for (responder, outcome) in responses {
             responder.send(outcome);
@@ -212,7 +231,7 @@ impl Staged {
 }
 
 /// Whether a proposal in an entry with `entry_term` takes effect. `fence` describes the last proposal that took effect.
-fn admits(fence: &pb::StoredFence, entry_term: u64, proposal: &pb::Proposal) -> bool {
+pub(crate) fn admits(fence: &pb::StoredFence, entry_term: u64, proposal: &pb::Proposal) -> bool {
     let last_in_term = if fence.term == proposal.term { fence.sequence } else { 0 };
     proposal.term == entry_term && proposal.sequence == last_in_term + 1
 }
@@ -222,6 +241,12 @@ pub(crate) fn read_fence(state: &ShardState) -> io::Result<pb::StoredFence> {
         Some(bytes) => Ok(pb::StoredFence::decode(bytes).map_err(|error| Malformed::new("StoredFence", error))?),
         None => Ok(pb::StoredFence::default()),
     }
+}
+
+fn position_of(shard_id: u32, state: &ShardState, fence: pb::StoredFence) -> io::Result<pb::LogCursor> {
+    let ShardHead { clock_ms, own_slots, .. } = ShardHead::load(&StateView(state)).map_err(io::Error::other)?;
+    let (index, slots) = (next_index(state).saturating_sub(1), own_slots.map(pb::OwnSlots::range));
+    Ok(pb::LogCursor { shard_id, index, fence: Some(fence), slots, clock_ms, commands_read: 0 })
 }
 
 pub(crate) fn next_index(state: &ShardState) -> u64 {
@@ -279,6 +304,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             .map_err(io::Error::other)?
             .map_err(into_io)?;
         self.fence = read_fence(&self.state)?;
+        self.position = position_of(self.shard_id, &self.state, self.fence)?;
+        self.positions.reset(self.position);
         self.splits.load(&self.state)?;
         self.applied.set_next(next_index(&self.state));
         tracing::info!(shard = self.shard_id, last = ?meta.last_log_id, "installed a snapshot");

@@ -6,6 +6,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use cirrus_engine::archiving;
+use cirrus_machine::threads;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::MissedTickBehavior;
 
@@ -13,6 +15,7 @@ use crate::groups::Groups;
 use crate::links::Links;
 use crate::retention::{Bounds, Plan, Standing};
 use crate::shard::Shard;
+use crate::state_view::{MemoryView, StateView};
 use crate::timing::Timing;
 
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -48,7 +51,13 @@ pub(crate) async fn keep_logs_short(groups: Weak<Groups>, links: Arc<Links>, tim
                 continue;
             }
             shard.log_bytes().set(bytes as f64);
-            let plan = Plan::new(&standing(shard, &links), &bounds, shard.log());
+            let standing = standing(shard, &links);
+            let mut plan = Plan::new(&standing, &bounds, shard.log());
+            if plan.purge_upto.is_some() {
+                // If the state cannot be read now, assume that an archive needs everything.
+                let archived = archived(shard).await.unwrap_or(Some(0));
+                plan = Plan::new(&Standing { archived, ..standing }, &bounds, shard.log());
+            }
             if plan.takes_snapshot {
                 due.push((bytes, shard));
             }
@@ -84,7 +93,18 @@ fn standing(shard: &Shard, links: &Links) -> Standing {
         snapshot: index(&metrics.snapshot),
         purged: shard.log().state().last_purged.map(|purged| purged.index),
         followers: followers.collect(),
+        archived: None,
     }
+}
+
+/// Returns the last entry that all archives have, if the shard has any. Returns `None` if the state does not answer in time.
+async fn archived(shard: &Shard) -> Option<Option<u64>> {
+    if let Ok(archived) = archiving::needed_after(&MemoryView::new(shard.state())) {
+        return Some(archived);
+    }
+    let state = shard.state().clone();
+    let reading = threads::spawn_blocking(move || archiving::needed_after(&StateView(&state)));
+    tokio::time::timeout(ASK_MAX, reading).await.ok()?.ok()?.ok()
 }
 
 async fn purge(shard: &Shard, upto: u64, left_behind: &[u64]) {

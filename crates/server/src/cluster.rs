@@ -41,6 +41,7 @@ handlers! {
     get_settings GetSettings(v1::GetSettingsRequest) -> v1::GetSettingsResponse: node;
     change_settings ChangeSettings(v1::ChangeSettingsRequest) -> v1::ChangeSettingsResponse: node;
     finalize_upgrade FinalizeUpgrade(v1::FinalizeUpgradeRequest) -> v1::FinalizeUpgradeResponse: node;
+    recover Recover(v1::RecoverRequest) -> v1::RecoverResponse: node;
 }
 
 impl ClusterService {

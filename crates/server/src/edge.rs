@@ -7,7 +7,7 @@ use cirrus_cluster::{ClusterNode, Routed};
 use cirrus_proto::internal::v1::{
     Command, CommandFailure, Query, QueryResult, Reply, command, query, query_result, reply,
 };
-use cirrus_proto::v1::{ReadConsistency, RequestId};
+use cirrus_proto::v1::ReadConsistency;
 use cirrus_proto::{FORWARDED_METADATA, Failure, LEADER_METADATA, Reason};
 use prost::Message;
 use tokio::time::Instant;
@@ -269,7 +269,7 @@ pub(crate) fn request_span(rpc: &'static str, shard_id: u32, command: &Command) 
     if !span.is_disabled()
         && let Some(id) = cirrus_engine::sessions::request_id(command)
     {
-        span.record("request_id", tracing::field::display(RequestIdText(id)));
+        span.record("request_id", tracing::field::display(id.to_text()));
     }
     span
 }
@@ -286,18 +286,6 @@ pub(crate) fn respond<R>(routed: Routed<R>) -> Result<Response<R>, Status> {
         response.metadata_mut().insert(LEADER_METADATA, address);
     }
     Ok(response)
-}
-
-/// Formats a request id as "0a1b…/7": the client's id in hexadecimal, then the sequence number.
-struct RequestIdText<'a>(&'a RequestId);
-
-impl std::fmt::Display for RequestIdText<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for byte in &self.0.client_id {
-            write!(f, "{byte:02x}")?;
-        }
-        write!(f, "/{}", self.0.sequence)
-    }
 }
 
 #[cfg(test)]
@@ -349,11 +337,5 @@ mod tests {
         assert_eq!(response.metadata().get(LEADER_METADATA).unwrap(), "node-2:7100");
         let response = respond(Routed { value: 1, leader_address: None }).unwrap();
         assert!(response.metadata().is_empty());
-    }
-
-    #[test]
-    fn a_request_id_reads_as_hexadecimal_and_a_number() {
-        let id = RequestId { client_id: vec![0x0a, 0xff].into(), sequence: 7, ..RequestId::default() };
-        assert_eq!(RequestIdText(&id).to_string(), "0aff/7");
     }
 }

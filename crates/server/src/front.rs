@@ -7,10 +7,14 @@ use cirrus_cluster::ClusterNode;
 use tonic_health::server::HealthReporter;
 
 use crate::admission::Admission;
+use crate::backups::BackupsService;
+use crate::changes::Watchers;
+use crate::cluster::ClusterService;
 use crate::config::ServerConfig;
 use crate::deadline::DeadlinePolicy;
 use crate::edge::Edge;
 use crate::grpc::{self, Services};
+use crate::history::HistoryService;
 use crate::http;
 use crate::incoming::Incoming;
 use crate::key_value::KeyValueService;
@@ -60,7 +64,11 @@ impl Front {
         let sql = SqlService::new(Arc::clone(&edge), &config.sql);
         let mut under_way = vec![edge.requests.clone(), scans.admission().clone(), pipelines.admission().clone()];
         under_way.extend(sql.admissions());
-        let key_value = Arc::new(KeyValueService::new(Arc::clone(&edge), scans, Arc::new(pipelines)));
+        let backups = BackupsService::new(Arc::clone(&edge), stop.streams.subscribe());
+        under_way.push(backups.admission().clone());
+        let changes = Arc::new(Watchers::new(Arc::clone(&edge), limits.watchers, stop.streams.subscribe()));
+        let key_value =
+            Arc::new(KeyValueService::new(Arc::clone(&edge), scans, Arc::new(pipelines), Arc::clone(&changes)));
         let logs = Logs::new(Arc::clone(&edge), config.procedures.log_followers, stop.streams.subscribe());
         let procedures = Arc::new(ProceduresService::new(Arc::clone(&edge), logs));
         let verifications = Verifications::new(Arc::clone(&edge), stop.streams.subscribe());
@@ -69,7 +77,10 @@ impl Front {
             key_value: Arc::clone(&key_value),
             procedures: Arc::clone(&procedures),
         };
-        let grpc = grpc::services(&edge, incoming, key_value, procedures, verifications, sql, health)?;
+        let cluster = ClusterService::new(Arc::clone(&edge), verifications);
+        let history = HistoryService::new(Arc::clone(&edge), stop.streams.subscribe());
+        let public = grpc::Public { key_value, procedures, sql, cluster, changes, history, backups };
+        let grpc = grpc::services(&edge, incoming, public, health)?;
         Ok(Front { edge, grpc, http, under_way })
     }
 }

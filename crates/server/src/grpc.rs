@@ -9,7 +9,10 @@ use std::time::Duration;
 use cirrus_cluster::ClusterNode;
 use cirrus_proto::CLUSTER_METADATA;
 use cirrus_proto::internal::v1::node_server::NodeServer;
+use cirrus_proto::v1::backups_server::BackupsServer;
+use cirrus_proto::v1::changes_server::ChangesServer;
 use cirrus_proto::v1::cluster_server::ClusterServer;
+use cirrus_proto::v1::history_server::HistoryServer;
 use cirrus_proto::v1::key_value_client::KeyValueClient;
 use cirrus_proto::v1::key_value_server::{KeyValueServer, SERVICE_NAME as KEY_VALUE_SERVICE};
 use cirrus_proto::v1::procedures_server::ProceduresServer;
@@ -24,15 +27,17 @@ use tonic_health::server::{HealthReporter, HealthService};
 use tower_service::Service;
 
 use crate::answers::CountedBody;
+use crate::backups::BackupsService;
+use crate::changes::Watchers;
 use crate::cluster::ClusterService;
 use crate::edge::Edge;
+use crate::history::HistoryService;
 use crate::incoming::Incoming;
 use crate::key_value::KeyValueService;
 use crate::node::NodeService;
 use crate::places::Origin;
 use crate::procedures::ProceduresService;
 use crate::sql::SqlService;
-use crate::verify::Verifications;
 use crate::whole_messages::WholeMessages;
 
 /// Maximum size of a message to the public services. It is far above the limits on keys and values. A value that is too large therefore
@@ -122,21 +127,32 @@ impl Service<http::Request<Body>> for Services {
     }
 }
 
+/// The services of `cirrus.v1`.
+pub(crate) struct Public {
+    pub(crate) key_value: Arc<KeyValueService>,
+    pub(crate) procedures: Arc<ProceduresService>,
+    pub(crate) sql: SqlService,
+    pub(crate) cluster: ClusterService,
+    pub(crate) changes: Arc<Watchers>,
+    pub(crate) history: HistoryService,
+    pub(crate) backups: BackupsService,
+}
+
 /// Creates all services.
 pub(crate) fn services(
     edge: &Arc<Edge>,
     incoming: Arc<Incoming>,
-    key_value: Arc<KeyValueService>,
-    procedures: Arc<ProceduresService>,
-    verifications: Verifications,
-    sql: SqlService,
+    public: Public,
     health: HealthReporter,
 ) -> Result<Services, tonic_reflection::server::Error> {
-    let cluster = ClusterService::new(Arc::clone(edge), verifications);
+    let Public { key_value, procedures, sql, cluster, changes, history, backups } = public;
     let node = NodeService::new(Arc::clone(edge));
     let others = Routes::new(ProceduresServer::from_arc(procedures).max_decoding_message_size(MESSAGE_BYTES_MAX))
         .add_service(SqlServer::new(sql).max_decoding_message_size(MESSAGE_BYTES_MAX))
         .add_service(ClusterServer::new(cluster))
+        .add_service(ChangesServer::from_arc(changes))
+        .add_service(HistoryServer::new(history).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        .add_service(BackupsServer::new(backups))
         .add_service(NodeServer::new(node).max_decoding_message_size(cirrus_replication::MESSAGE_BYTES_MAX))
         .add_service(HealthServer::new(HealthService::from_health_reporter(health)))
         .add_service(reflection().build_v1()?)

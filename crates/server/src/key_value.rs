@@ -10,12 +10,14 @@ use cirrus_proto::v1::key_value_server::KeyValue;
 use cirrus_proto::v1::{
     BatchRequest, BatchResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse, IncrementRequest,
     IncrementResponse, PipelineRequest, PutRequest, PutResponse, ScanRequest, ScanResponse, TransactRequest,
-    TransactResponse,
+    TransactResponse, WatchRequest, WatchResponse,
 };
+use futures::stream::BoxStream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
 
+use crate::changes::Watchers;
 use crate::edge::{Arrival, Edge, check_consistency, fitting, read_span};
 use crate::handlers::handlers;
 use crate::pipeline::{Pipeline, Pipelines};
@@ -26,13 +28,19 @@ pub(crate) struct KeyValueService {
     edge: Arc<Edge>,
     scans: Scans,
     pipelines: Arc<Pipelines>,
+    watchers: Arc<Watchers>,
     rpcs: Rpcs,
 }
 
 handlers! {
     KeyValue for KeyValueService {
         type ScanStream = ReceiverStream<Result<ScanResponse, Status>>;
+        type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
         type PipelineStream = Pipeline;
+
+        async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+            Ok(Response::new(self.watchers.watch(request.into_inner()).await?))
+        }
 
         async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
             Ok(Response::new(self.scans.start(request)?))
@@ -55,8 +63,8 @@ handlers! {
 }
 
 impl KeyValueService {
-    pub(crate) fn new(edge: Arc<Edge>, scans: Scans, pipelines: Arc<Pipelines>) -> Self {
-        KeyValueService { edge, scans, pipelines, rpcs: Rpcs::new() }
+    pub(crate) fn new(edge: Arc<Edge>, scans: Scans, pipelines: Arc<Pipelines>, watchers: Arc<Watchers>) -> Self {
+        KeyValueService { edge, scans, pipelines, watchers, rpcs: Rpcs::new() }
     }
 
     async fn read(&self, arrival: Arrival, request: GetRequest) -> Result<Routed<GetResponse>, Failure> {

@@ -1,6 +1,6 @@
 //! The public side of a node: gRPC and HTTP listeners, configuration, metrics and probes.
 //!
-//! This crate owns the network interfaces: the services `KeyValue`, `Procedures`, `Sql` and `Cluster` of `cirrus.v1`, the service `Node`
+//! This crate owns the network interfaces: the services of `cirrus.v1`, the service `Node`
 //! for requests between nodes, reflection and health. Only links, the connections on which nodes send each other Raft messages, belong to
 //! `cirrus-replication`. This crate also owns the limits on requests ([`config`]), and the order in which a node starts and stops
 //! ([`serve`]).
@@ -30,6 +30,8 @@
 
 mod admission;
 mod answers;
+mod backups;
+mod changes;
 mod cluster;
 pub mod config;
 mod connections;
@@ -38,6 +40,7 @@ mod edge;
 mod front;
 mod grpc;
 mod handlers;
+mod history;
 mod http;
 mod incoming;
 mod key_value;
@@ -62,7 +65,7 @@ mod validation;
 mod verify;
 mod whole_messages;
 
-pub use cirrus_cluster::DATA_FORMAT;
+pub use cirrus_cluster::{DATA_FORMAT, doctor};
 pub use config::{ConfigError, Flags, Scheduling, ServerConfig};
 pub use serve::{ServeError, run};
 pub use simulated::SimulatedNode;

@@ -4,8 +4,8 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use cirrus_proto::Failure;
 use cirrus_proto::v1::{FollowLogsRequest, FollowLogsResponse, LogLevel};
-use cirrus_proto::{Failure, Reason};
 use futures::{Stream, stream};
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
@@ -13,6 +13,7 @@ use tonic::Status;
 use crate::admission::{Admission, Admitted};
 use crate::edge::{Edge, code_of};
 use crate::observation::Rpc;
+use crate::stop::stops;
 
 /// Maximum length of a library's name, in bytes.
 const LIBRARY_BYTES_MAX: usize = 64;
@@ -63,11 +64,7 @@ async fn next(open: Option<Open>) -> Option<(Result<FollowLogsResponse, Status>,
     let mut open = open?;
     let event = tokio::select! {
         event = open.events.recv() => event?,
-        // This only fails if the sender was dropped, which also means that the node is stopping.
-        _ = open.stopping.wait_for(|stopping| *stopping) => {
-            let stopping = Failure::new(Reason::ShuttingDown, "the node is stopping");
-            return Some((Err(stopping.into()), None));
-        }
+        stopping = stops(&mut open.stopping) => return Some((Err(stopping.into()), None)),
     };
     Some((Ok(event), Some(open)))
 }
@@ -88,6 +85,8 @@ pub(crate) fn check(request: &FollowLogsRequest) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use cirrus_proto::Reason;
+
     use super::*;
 
     #[test]

@@ -68,6 +68,10 @@ impl NodeService {
             Some(execute_request::Kind::KillCall(request)) => {
                 (execute_response::Kind::KillCall(node.kill_call(request, deadline, false).await?), 0)
             }
+            Some(execute_request::Kind::History(request)) => {
+                // Boxed, since the future of every forwarded request would otherwise be as large as this one.
+                (execute_response::Kind::History(Box::pin(node.answer_history(shard_id, request, deadline)).await?), 0)
+            }
             None => return Err(Failure::invalid_field("kind", "one must be set")),
         };
         Ok(ExecuteResponse { kind: Some(kind), applied_index })

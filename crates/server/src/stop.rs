@@ -12,6 +12,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use cirrus_cluster::ClusterNode;
+use cirrus_proto::{Failure, Reason};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -102,6 +103,13 @@ impl Stop {
         );
         Ok(())
     }
+}
+
+/// Waits until the node stops, and returns the failure with which long requests end then. `stopping` watches [`Stop::streams`].
+pub(crate) async fn stops(stopping: &mut watch::Receiver<bool>) -> Failure {
+    // This only fails if the sender was dropped, which also means that the node is stopping.
+    let _ = stopping.wait_for(|stopping| *stopping).await;
+    Failure::new(Reason::ShuttingDown, "the node is stopping")
 }
 
 /// Waits until every request is answered. After that, the connections have [`CLOSE_BOUND`] to close.

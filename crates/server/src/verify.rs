@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_proto::Failure;
 use cirrus_proto::v1::{VerifyOutcome, VerifyRequest, VerifyResponse};
-use cirrus_proto::{Failure, Reason};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};
@@ -13,6 +13,7 @@ use tonic::{Request, Status};
 use crate::admission::Admission;
 use crate::edge::{Edge, code_of};
 use crate::observation::Rpc;
+use crate::stop::stops;
 
 /// Default rate at which each replica is read, in bytes of keys and values per second. This takes a few percent of a processor.
 const RATE_DEFAULT: u64 = 64 * 1024 * 1024;
@@ -57,8 +58,7 @@ impl Verifications {
                 let verified = tokio::select! {
                     verified = edge.node.verify_shard(shard_id, rate, &mut silent) => verified,
                     () = show_life(shard_id, &messages) => return,
-                    () = stops(&mut stopping) => {
-                        let stopping = Failure::new(Reason::ShuttingDown, "the node is stopping");
+                    stopping = stops(&mut stopping) => {
                         // If this fails, the client has left and needs no answer.
                         let _ = messages.send(Err(stopping.into())).await;
                         return;
@@ -107,9 +107,4 @@ async fn show_life(shard_id: u32, messages: &mpsc::Sender<Result<VerifyResponse,
         !matches!(messages.try_send(Ok(under_way())), Err(mpsc::error::TrySendError::Closed(_)))
     };
     while tokio::select! { listened = send() => listened, () = messages.closed() => false } {}
-}
-
-async fn stops(stopping: &mut watch::Receiver<bool>) {
-    // This only fails if the sender was dropped, which also means that the node is stopping.
-    let _ = stopping.wait_for(|stopping| *stopping).await;
 }

@@ -302,7 +302,7 @@ impl Databases {
         let limit = Duration::from_millis(self.limits.cpu_ms).saturating_sub(request.spent.cpu);
         let running = Running {
             reads,
-            file: File::pages(page_prefix(id), entry.page_bytes as usize, entry.page_count).into(),
+            file: File::pages(page_prefix(id, entry.page_set), entry.page_bytes as usize, entry.page_count).into(),
             budget: Budget::new(request.cpu.map_or(limit, |cpu| cpu.min(limit)), request.killed),
             gate: Gate::new(),
             now_ms,

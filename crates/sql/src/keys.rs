@@ -3,10 +3,12 @@
 //! ```text
 //! 1, dbfile, user, dbname            a database's entry; entries are sorted by dbfile, user and dbname
 //! 2, dbfile, user, dbname, number    a page, counted from 1; all pages of a database are adjacent
+//! 3, dbfile, user, dbname, set, number   the same for a restored database, whose entry names a set of pages above 0
+//! 4, dbfile, user, dbname, set       the record of a set that no database uses (`page_sets.rs`)
 //! ```
 //!
-//! Numbers are 4 bytes, big-endian. In a string, each byte 0 is followed by a byte 255, and the bytes 0 and 1 mark the end. Strings may
-//! therefore contain any bytes, and are sorted byte by byte. A string comes before longer ones that begin with it.
+//! Numbers are 4 bytes and sets 8, big-endian. In a string, each byte 0 is followed by a byte 255, and the bytes 0 and 1 mark the end.
+//! Strings may therefore contain any bytes, and are sorted byte by byte. A string comes before longer ones that begin with it.
 
 use bytes::Bytes;
 use cirrus_proto::v1::SlotRange;
@@ -15,6 +17,8 @@ use crate::DatabaseId;
 
 const ENTRIES: u8 = 1;
 const PAGES: u8 = 2;
+const PAGES_OF_SETS: u8 = 3;
+pub(crate) const UNUSED_SETS: u8 = 4;
 
 const ESCAPED: u8 = 0xff;
 const END: u8 = 0x01;
@@ -24,11 +28,29 @@ pub(crate) fn entry_key(id: &DatabaseId) -> Vec<u8> {
 }
 
 /// Returns the common prefix of the keys of a database's pages: everything before the page's number.
-pub(crate) fn page_prefix(id: &DatabaseId) -> Vec<u8> {
-    key(PAGES, id)
+pub fn page_prefix(id: &DatabaseId, set: u64) -> Vec<u8> {
+    match set {
+        0 => key(PAGES, id),
+        _ => [&key(PAGES_OF_SETS, id)[..], &set.to_be_bytes()].concat(),
+    }
 }
 
-pub(crate) fn page_key(prefix: &[u8], number: u32) -> Bytes {
+pub(crate) fn set_record_key(id: &DatabaseId, set: u64) -> Bytes {
+    [&key(UNUSED_SETS, id)[..], &set.to_be_bytes()].concat().into()
+}
+
+pub(crate) fn set_of_record(key: &[u8]) -> Option<(DatabaseId, u64)> {
+    let (id, rest) = parse(key.strip_prefix(&[UNUSED_SETS])?)?;
+    Some((id, u64::from_be_bytes(rest.try_into().ok()?)))
+}
+
+/// Returns the prefixes of a database's entry and of all its pages.
+pub fn prefixes_of(id: &DatabaseId) -> [Vec<u8>; 3] {
+    [ENTRIES, PAGES, PAGES_OF_SETS].map(|kind| key(kind, id))
+}
+
+/// Returns the key of a page, counted from 1.
+pub fn page_key(prefix: &[u8], number: u32) -> Bytes {
     [prefix, &number.to_be_bytes()].concat().into()
 }
 
@@ -54,15 +76,15 @@ pub(crate) fn entries_prefix(dbfile: Option<u32>, user_prefix: &[u8]) -> Vec<u8>
 }
 
 /// Returns the database whose entry has this key; `None` if this is not the key of an entry.
-pub(crate) fn database_of_entry(key: &[u8]) -> Option<DatabaseId> {
+pub fn database_of_entry(key: &[u8]) -> Option<DatabaseId> {
     let (id, rest) = parse(key.strip_prefix(&[ENTRIES])?)?;
     rest.is_empty().then_some(id)
 }
 
 /// Returns the database whose page has this key; `None` if this is not the key of a page.
-pub(crate) fn database_of_page(key: &[u8]) -> Option<DatabaseId> {
-    let (id, rest) = parse(key.strip_prefix(&[PAGES])?)?;
-    (rest.len() == size_of::<u32>()).then_some(id)
+pub fn database_of_page(key: &[u8]) -> Option<DatabaseId> {
+    let (kind, (id, rest)) = (*key.first()?, parse(&key[1..])?);
+    matches!((kind, rest.len()), (PAGES, 4) | (PAGES_OF_SETS, 12)).then_some(id)
 }
 
 /// Returns the slot of the database to which an entry or a page belongs.
@@ -134,11 +156,11 @@ mod tests {
         fn keys_sort_as_databases_do_and_read_back(left in any_id(), right in any_id()) {
             prop_assert_eq!(entry_key(&left).cmp(&entry_key(&right)), left.cmp(&right));
             prop_assert_eq!(database_of_entry(&entry_key(&left)), Some(left.clone()));
-            let pages = page_prefix(&left);
+            let pages = page_prefix(&left, 0);
             prop_assert!(page_key(&pages, 258) > page_key(&pages, 3));
             prop_assert!(page_key(&pages, u32::MAX)[..] < past(&pages)[..]);
             if left != right {
-                let other = page_key(&page_prefix(&right), 1);
+                let other = page_key(&page_prefix(&right, 0), 1);
                 prop_assert!(other[..] < pages[..] || other[..] >= past(&pages)[..], "ranges do not overlap");
             }
         }

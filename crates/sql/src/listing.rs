@@ -33,6 +33,8 @@ pub struct DatabaseInfo {
     pub changed_at_ms: u64,
     /// The database's schema version; 0 if it has none.
     pub schema_version: u64,
+    /// The number of the last migration that the database has had.
+    pub migration: u64,
     /// The last failed upgrade. It is removed when an upgrade succeeds.
     pub upgrade_failure: Option<UpgradeFailure>,
     /// Whether the database is being imported or removed.
@@ -152,6 +154,7 @@ fn info(id: DatabaseId, entry: &StoredDatabase) -> DatabaseInfo {
         created_at_ms: entry.created_at_ms,
         changed_at_ms: entry.changed_at_ms,
         schema_version: entry.schema_version,
+        migration: entry.migration,
         upgrade_failure: entry.schema_failure.as_ref().map(|failure| UpgradeFailure {
             schema_version: failure.schema_version,
             step: failure.step.clone(),

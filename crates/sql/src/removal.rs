@@ -43,7 +43,7 @@ impl Databases {
         id.check(self.limits())?;
         let Some(mut entry) = entry(transaction, id)? else { return Err(not_found(id)) };
         self.close(id);
-        let prefix = page_prefix(id);
+        let prefix = page_prefix(id, entry.page_set);
         let page_key_bytes = prefix.len() + size_of::<u32>();
         // In the write set, the removal of a page takes as many bytes as the page's key. A tenth of the room is reserved for the entry, and
         // for the command's other writes.

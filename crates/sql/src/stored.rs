@@ -28,7 +28,8 @@ pub(crate) fn entry(reads: &dyn Reads, id: &DatabaseId) -> Result<Option<StoredD
     reads.get(&entry_key(id))?.map(|stored| decode_entry(&stored)).transpose()
 }
 
-pub(crate) fn decode_entry(stored: &[u8]) -> Result<StoredDatabase, Failure> {
+/// Decodes a database's entry.
+pub fn decode_entry(stored: &[u8]) -> Result<StoredDatabase, Failure> {
     StoredDatabase::decode(stored)
         .map_err(|error| Failure::internal(format!("the entry of a database cannot be decoded: {error}")))
 }
@@ -69,7 +70,7 @@ pub(crate) fn store(
     written: &Written,
 ) -> Result<(u64, Stored), Failure> {
     let stored_count = before.map_or(0, |before| before.page_count);
-    let prefix = page_prefix(id);
+    let prefix = page_prefix(id, entry.page_set);
     let mut changes = Changes::default();
     for (&number, page) in &written.pages {
         let key = page_key(&prefix, number);
@@ -105,6 +106,7 @@ pub(crate) fn store(
     if before.is_none() {
         entry.created_at_ms = transaction.now_ms();
         entry.set_stage(DatabaseStage::Live);
+        transaction.note_new_database(id.slot());
     }
     let generation = entry.generation;
     changes.add(entry_key(id).into(), None, Some(entry.encode_to_vec().into()));

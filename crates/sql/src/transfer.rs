@@ -57,7 +57,7 @@ pub fn export(
     id.check(limits)?;
     let reads = Committed(view);
     let entry = live_entry(&reads, id)?.ok_or_else(|| not_found(id))?;
-    let prefix = page_prefix(id);
+    let prefix = page_prefix(id, entry.page_set);
     let mut page = vec![0; entry.page_bytes as usize];
     for number in 1..=entry.page_count {
         let stored = reads.get(&page_key(&prefix, number))?;
@@ -220,7 +220,8 @@ impl Databases {
             );
             return Err(Failure::invalid_field("first_page", problem));
         }
-        let prefix = page_prefix(id);
+        transaction.note_new_database(id.slot());
+        let prefix = page_prefix(id, entry.page_set);
         let mut changes = Changes::default();
         for (number, page) in (part.first_page..).zip(part.pages.chunks_exact(part.page_bytes as usize)) {
             changes.add(page_key(&prefix, number), None, Some(page::encode(page)));

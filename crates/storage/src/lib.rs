@@ -27,6 +27,7 @@
 
 mod durable_files;
 mod error;
+mod inspection;
 mod log;
 mod resources;
 mod sealed;
@@ -34,6 +35,7 @@ mod state;
 
 pub use durable_files::{create_directory, remove_directory, replace_file};
 pub use error::StorageError;
+pub use inspection::{InspectedLog, InspectedState, LoggedReplica};
 pub use log::{Done, EncodedEntry, LogConfig, LogState, NodeLog, ShardLog};
 pub use resources::{SharedResources, StorageConfig};
 pub use sealed::{seal, unseal};

@@ -46,6 +46,6 @@ impl TestCluster {
 
     /// Returns the command line, set up for the cluster's present nodes.
     pub fn command_line(&self) -> CommandLine {
-        CommandLine { endpoints: self.endpoints().join(",") }
+        CommandLine { endpoints: self.endpoints().join(","), environment: self.options.environment.clone() }
     }
 }

@@ -19,7 +19,7 @@ pub(crate) enum ImportCommand {
         #[command(flatten)]
         keys: KeyOptions,
     },
-    /// Keys and values from JSON lines, as `cirrus scan -o json` and GET /v1/keys print them.
+    /// JSON lines, as `cirrus export`, `cirrus scan -o json` and GET /v1/keys print them.
     Json {
         /// `-` reads standard input.
         file: PathBuf,
@@ -71,7 +71,7 @@ pub(crate) struct ImportOptions {
 /// Flags of the commands that import keys.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct KeyOptions {
-    /// Do not change keys that already have a value.
+    /// Do not change keys that already have a value, nor libraries, schemas and schedules that exist.
     #[arg(long)]
     pub(crate) if_absent: bool,
     #[command(flatten)]

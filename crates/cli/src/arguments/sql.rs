@@ -32,6 +32,9 @@ pub(crate) enum SqlCommand {
         /// How fresh the database must be.
         #[arg(long, value_enum, default_value_t = Consistency::Linearizable)]
         consistency: Consistency,
+        /// Query the database as it was at this time, such as '10 minutes ago'. This needs an archive.
+        #[arg(long, value_name = "TIME", value_parser = crate::moments::parse, conflicts_with = "consistency")]
+        at: Option<u64>,
     },
     /// List databases.
     List {

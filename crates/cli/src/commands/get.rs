@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use cirrus_client::v1::{GetRequest, ReadConsistency};
+use cirrus_client::v1::{GetRequest, GetResponse, HistoryGetRequest, KeyValuePair, Moment, ReadConsistency};
 use serde_json::{Map, Value};
 
 use super::Outcome;
@@ -11,9 +11,24 @@ use crate::output::{self, argument_bytes, insert_bytes};
 
 pub(crate) async fn run(global: &Global, args: GetArgs) -> Outcome {
     let key = argument_bytes(args.key);
-    let consistency = ReadConsistency::from(args.consistency);
-    let request = GetRequest { key: key.clone(), consistency: consistency.into() };
-    let answer = global.client().await?.get_with(request).await?;
+    let answer = match args.at {
+        None => {
+            let request = GetRequest { key: key.clone(), consistency: ReadConsistency::from(args.consistency).into() };
+            global.client().await?.get_with(request).await?
+        }
+        Some(at_ms) => {
+            let request = HistoryGetRequest { key: key.clone(), moment: Some(Moment::at(at_ms)) };
+            let pair = global.client_for_the_past().await?.get_past(request).await?.pair;
+            let found = |KeyValuePair { value, version, expires_at_ms, flags, .. }| GetResponse {
+                found: true,
+                value,
+                version,
+                expires_at_ms,
+                flags,
+            };
+            pair.map(found).unwrap_or_default()
+        }
+    };
     match global.output {
         Format::Table if answer.found => output::bytes(&answer.value, !args.no_newline)?,
         Format::Table => {}

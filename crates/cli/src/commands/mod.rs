@@ -1,11 +1,15 @@
 //! One module for each command.
 
+mod backup;
 mod call;
 mod cluster;
 mod delete;
 mod deploy;
 mod dev;
+mod doctor;
+mod export;
 mod get;
+mod history;
 mod import;
 mod increment;
 mod limits;
@@ -15,6 +19,7 @@ mod manual;
 mod new;
 mod procedures;
 mod put;
+mod recover;
 mod running;
 mod scan;
 mod schedules;
@@ -47,6 +52,15 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::Cluster(command) => on_one_thread(cluster::run(&global, command)),
         Command::Upgrade(command) => on_one_thread(upgrade::run(&global, command)),
         Command::Status { watch, check } => on_one_thread(status::run(&global, watch, check)),
+        Command::Backup(command) => on_one_thread(backup::run(&global, command)),
+        Command::Restore(args) => on_one_thread(backup::restore::run(&global, args)),
+        Command::History(args) => on_one_thread(history::run(&global, args)),
+        Command::RestoreUser(args) => on_one_thread(history::users::restore(&global, args)),
+        Command::ForkUser(args) => on_one_thread(history::users::fork(&global, args)),
+        Command::Doctor { directory } => doctor::run(global.output, &directory),
+        Command::Recover { lost, accept_data_loss } => on_one_thread(recover::run(&global, lost, accept_data_loss)),
+        Command::Watch(args) => on_one_thread(history::watch::run(&global, args)),
+        Command::Export => on_one_thread(export::run(&global)),
         Command::Get(args) => on_one_thread(get::run(&global, args)),
         Command::Put(args) => on_one_thread(put::run(&global, args)),
         Command::Delete(args) => on_one_thread(delete::run(&global, args)),

@@ -171,6 +171,11 @@ type BoxedStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 impl KeyValue for Service {
     type ScanStream = BoxedStream<ScanResponse>;
     type PipelineStream = BoxedStream<PipelineResponse>;
+    type WatchStream = BoxedStream<v1::WatchResponse>;
+
+    async fn watch(&self, _: Request<v1::WatchRequest>) -> Answer<Self::WatchStream> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         self.script.lock().gets += 1;
@@ -245,6 +250,10 @@ impl Cluster for Service {
     type VerifyStream = BoxedStream<VerifyResponse>;
 
     async fn verify(&self, _: Request<VerifyRequest>) -> Result<Response<Self::VerifyStream>, Status> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
+    async fn recover(&self, _: Request<v1::RecoverRequest>) -> Answer<v1::RecoverResponse> {
         Err(Status::unimplemented("not part of these tests"))
     }
 

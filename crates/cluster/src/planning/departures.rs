@@ -64,6 +64,41 @@ impl Draft {
         Ok(())
     }
 
+    /// The first half of a recovery: takes all replicas from the lost nodes, and begins a new branch of the history.
+    pub(crate) fn give_up(&mut self, node_ids: &[u64]) {
+        let known: Vec<u64> = node_ids.iter().copied().filter(|id| self.layout.nodes.contains_key(id)).collect();
+        known.into_iter().for_each(|node_id| self.set_state(node_id, NodeState::Removing, "is lost"));
+        let survivors: Vec<u64> = self.layout.nodes.keys().copied().filter(|id| !node_ids.contains(id)).collect();
+        // Somebody must stay, even if the only survivors were being drained.
+        if self.layout.staying_nodes() == 0 {
+            survivors.iter().for_each(|node_id| self.set_state(*node_id, NodeState::Active, "is active again"));
+        }
+        for shard in self.layout.shards.values_mut() {
+            shard.voters.retain(|id| !node_ids.contains(id));
+            shard.voters.extend(survivors.first().filter(|_| shard.voters.is_empty()));
+            shard
+                .moving
+                .take_if(|moving| node_ids.contains(&moving.from_node_id) || node_ids.contains(&moving.to_node_id));
+            if !shard.voters.contains(&shard.leader) {
+                shard.leader = shard.voters.first().copied().unwrap_or(0);
+            }
+        }
+        let backups = self.layout.backups_mut();
+        backups.recoveries = backups.recoveries.saturating_add(1);
+        let stopped = std::mem::take(&mut backups.targets);
+        self.events
+            .push("an operator has recovered the cluster from a minority; acknowledged writes may be lost".to_owned());
+        self.events.extend(stopped.iter().map(|target| format!("the cluster no longer writes to {}", target.url)));
+    }
+
+    /// The second half: removes the lost nodes for good.
+    pub(crate) fn remove_given_up(&mut self, node_ids: &[u64]) {
+        for node_id in node_ids.iter().filter(|id| self.layout.nodes.remove(id).is_some()) {
+            self.layout.removed_node_ids.push(*node_id);
+            self.events.push(format!("node {node_id} was removed"));
+        }
+    }
+
     fn check_member(&self, field: &str, node_id: u64) -> Result<(), Failure> {
         if self.layout.nodes.contains_key(&node_id) {
             return Ok(());

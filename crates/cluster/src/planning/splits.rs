@@ -93,7 +93,7 @@ impl Draft {
             self.layout.splits.push(shard_id);
             self.events.push(format!("shard {shard_id}: the split into shard {new_shard_id} is complete"));
         }
-        if self.layout.paused {
+        if self.layout.paused || self.layout.restore_token() != 0 {
             return;
         }
         if self.layout.planned_splits.is_empty() {

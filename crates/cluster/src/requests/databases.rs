@@ -83,6 +83,7 @@ impl ClusterNode {
         &self,
         database: SqlDatabase,
         file: Vec<u8>,
+        migration: u64,
         deadline: Instant,
     ) -> Result<u64, Failure> {
         let limits = self.config.sql;
@@ -97,9 +98,9 @@ impl ClusterNode {
             RequestId { client_id: client_id.clone(), sequence, acknowledged_below: sequence, sent_at_ms }
         };
         let part_bytes = IMPORT_PART_BYTES.min(self.limits().write_set_bytes / 2);
-        for part in import.parts(part_bytes) {
+        for part in import.parts(part_bytes).map(|part| ImportPart { migration, ..part }) {
             let (generation, is_first) = (part.token, part.first_page == 1);
-            let mut request_id = next_id(self.replication.clock().now().now_ms);
+            let mut request_id = next_id(self.now_ms());
             let mut stored = self.import_part(shard_id, &database, part.clone(), request_id.clone(), deadline).await;
             if let Some(clock_ms) = stored.as_ref().err().and_then(Failure::refused_by_clock_ms) {
                 // The shard's clock is far ahead of this node's. The part had no effect, so send it again with the shard's time.
@@ -189,6 +190,7 @@ impl ClusterNode {
         deadline: Instant,
         may_forward: bool,
     ) -> Result<Route, Failure> {
+        self.check_open(None)?;
         let is_here = |shard: &Shard| may_read(shard, consistency);
         loop {
             let shard_id = self.shard_of_user(user)?;

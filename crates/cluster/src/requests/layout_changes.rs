@@ -16,11 +16,13 @@ use tokio::time::Instant;
 
 use super::nodes::{EXPECTED_NODES_MAX, check_address};
 use super::settings::VERSIONS_KEPT;
+use crate::backup::TARGETS_MAX;
 use crate::node::ClusterNode;
 use crate::planning::{Draft, SPLIT_REASON_BYTES_MAX, check_zone};
 use crate::survey::Survey;
 use crate::upkeep::layout;
 
+const BACKUPS_BYTES_MAX: usize = 16 * 1024;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Another attempt begins only if this much time is left.
 const ATTEMPT_MIN: Duration = Duration::from_secs(1);
@@ -111,7 +113,7 @@ impl ClusterNode {
 
     /// Surveys the nodes, and waits until this node's layout includes every change that the catalog's leader has acknowledged. If the
     /// catalog has no leader, the layout stays as it is, so that operators can still look at it.
-    pub(super) async fn catch_up(&self, deadline: Instant) -> Result<Arc<Survey>, Failure> {
+    pub(crate) async fn catch_up(&self, deadline: Instant) -> Result<Arc<Survey>, Failure> {
         self.check_speaks_for_cluster()?;
         let survey = self.shared_survey().await;
         let shard = self.replication.shard(CATALOG_SHARD).ok_or_else(no_catalog)?;
@@ -123,7 +125,7 @@ impl ClusterNode {
     }
 
     /// Lets `change` edit the current layout, and stores the result unless this is a dry run. Begins again if another change came first.
-    pub(super) async fn change_layout<T: Send + 'static>(
+    pub(crate) async fn change_layout<T: Send + 'static>(
         &self,
         dry_run: bool,
         deadline: Instant,
@@ -131,11 +133,7 @@ impl ClusterNode {
     ) -> Result<T, Failure> {
         loop {
             let survey = self.catch_up(deadline).await?;
-            if self.replication.feature_level() < feature_level::LAYOUT {
-                let text =
-                    "this needs feature level 2, and the cluster is still at level 1: see `cirrus upgrade status`";
-                return Err(Failure::new(Reason::ChangeRefused, text));
-            }
+            self.check_feature_level(feature_level::LAYOUT)?;
             let before = self.layout();
             let (mut draft, change) = (Draft::new((*before).clone(), self.observe(&survey)), change.clone());
             // A forecast for many shards takes too long for the runtime's thread, so it gets another one.
@@ -171,6 +169,8 @@ fn check_sizes(layout: &StoredLayout) -> Result<(), String> {
     for (what, actual, limit) in [
         ("expected nodes", layout.expected_nodes.len(), EXPECTED_NODES_MAX),
         ("versions of the settings", layout.settings.len(), VERSIONS_KEPT),
+        ("URLs for backups", layout.backup_targets().len(), TARGETS_MAX),
+        ("bytes about backups", layout.backups.as_ref().map_or(0, prost::Message::encoded_len), BACKUPS_BYTES_MAX),
         ("bytes in the reason for a split", reason_bytes, SPLIT_REASON_BYTES_MAX),
     ] {
         if actual > limit {

@@ -180,7 +180,7 @@ impl ClusterNode {
 
     /// Makes every data shard require the catalog up to `catalog_index`. If the copy on the shard's leader is older, later calls wait until
     /// it has caught up.
-    pub(super) async fn fence(&self, catalog_index: u64, deadline: Instant) -> Result<(), Failure> {
+    pub(crate) async fn fence(&self, catalog_index: u64, deadline: Instant) -> Result<(), Failure> {
         loop {
             let map = self.shard_map()?;
             let required = map.shards().map(|(shard_id, slots)| {

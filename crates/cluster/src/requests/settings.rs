@@ -34,7 +34,7 @@ impl ClusterNode {
         deadline: Instant,
     ) -> Result<ChangeSettingsResponse, Failure> {
         let change = request.change.ok_or_else(|| Failure::invalid_field("change", "one must be set"))?;
-        let now_ms = self.replication.clock().now().now_ms;
+        let now_ms = self.now_ms();
         let settings = self.change_layout(false, deadline, move |draft| apply(draft, &change, now_ms)).await?;
         Ok(ChangeSettingsResponse { settings: Some(settings) })
     }
@@ -74,7 +74,7 @@ fn apply(draft: &mut Draft, change: &Change, now_ms: u64) -> Result<ClusterSetti
     if values == current.values {
         return Ok(current);
     }
-    let nodes = draft.layout.nodes.values().filter(|node| !node.state().is_leaving()).count() as u64;
+    let nodes = draft.layout.staying_nodes() as u64;
     let factor = values.get(REPLICATION_FACTOR.name).copied().unwrap_or(0);
     if factor > nodes.max(draft.layout.setting(&REPLICATION_FACTOR)) {
         let text = format!("{factor} replicas need {factor} nodes, and the cluster has {nodes}: `cirrus cluster add`");

@@ -116,6 +116,7 @@ impl ClusterNode {
                 disk_full_in_seconds: trends.disk_full_in_seconds().unwrap_or(0),
                 shared_settings: self.config.shared_settings.iter().map(in_force).collect(),
                 not_ready: status.not_ready.clone(),
+                backup_problems: self.backup_problems(),
                 foreign_node: self.replication.foreigner().unwrap_or_default(),
                 new_replica_problem: self.new_replica_failures.lock().recent().unwrap_or_default(),
             });

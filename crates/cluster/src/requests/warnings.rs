@@ -31,6 +31,18 @@ pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<St
         warnings.push("if a node runs but does not answer, its log and its page /readyz say why".to_owned());
     }
     warnings.extend(of_settings(status));
+    for node in &status.nodes {
+        let problems = node.details.iter().flat_map(|details| &details.backup_problems);
+        warnings.extend(problems.map(|problem| {
+            format!("node {} cannot write backups: {problem}. See `cirrus backup status`", node.node_id)
+        }));
+    }
+    if layout.restore_token() != 0 {
+        warnings.push(
+            "the cluster is being restored, and refuses requests. If no `cirrus restore` is running, repeat it"
+                .to_owned(),
+        );
+    }
     if layout.paused {
         warnings.push("moves are paused, so no dead node is replaced: `cirrus cluster resume`".to_owned());
     }
@@ -55,7 +67,7 @@ fn of_shards(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
     };
     let mut warnings = Vec::new();
     if let Some(shards) = those(&|shard| shard.leader_node_id == 0) {
-        warnings.push(format!("there is no leader for {shards}, so requests fail: if nodes are down, start them"));
+        warnings.push(format!("there is no leader for {shards}, so requests fail: if nodes are down, start them. If they are lost: `cirrus recover`"));
     }
     let is_up = |id: &u64| status.node(*id).is_some_and(|node| node.reachable && !node.disk_failed);
     let is_weakened = |shard: &ShardStatus| !shard.lost_voters.is_empty() || !shard.voters.iter().all(is_up);

@@ -1,6 +1,7 @@
 //! Follows the layout and the feature level in this node's replica of the catalog, and puts them into force.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
@@ -77,6 +78,7 @@ pub(crate) async fn learn(node: &ClusterNode) -> Result<(), Failure> {
     let mut known = node.layout.write();
     // A replica of the catalog that is filled again passes through earlier layouts.
     if read_at > known.read_at {
+        node.restore_token.store(layout.restore_token(), Ordering::Relaxed);
         node.limits.set(layout.limits(node.config.limits));
         node.replication.set_transfer_rate(layout.setting(&TRANSFER_MIB_PER_SECOND) << 20);
         layout.removed_node_ids.iter().for_each(|node_id| node.replication.exclude_node(*node_id));

@@ -1,6 +1,6 @@
 //! The node's background work: joins or creates a cluster, and maintains the shards that the node leads.
 
-mod attempts;
+pub(crate) mod attempts;
 pub(crate) mod bootstrap;
 mod founding;
 pub(crate) mod identity;

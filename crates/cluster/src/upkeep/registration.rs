@@ -157,8 +157,15 @@ impl ClusterNode {
                 true
             }
             Some(Kind::ChangeLayout(change)) => self.check_forwarded_change(change).map(|()| true)?,
-            Some(Kind::RequireCatalog(_)) => return Ok(()),
-            Some(Kind::CreateCluster(_) | Kind::SweepExpired(_) | Kind::SplitShard(_) | Kind::SweepLeftovers(_)) => {
+            Some(Kind::RequireCatalog(_) | Kind::Load(_)) => return Ok(()),
+            Some(
+                Kind::CreateCluster(_)
+                | Kind::SweepExpired(_)
+                | Kind::SplitShard(_)
+                | Kind::SweepLeftovers(_)
+                | Kind::SweepPages(_)
+                | Kind::NoteArchive(_),
+            ) => {
                 return Err(Failure::invalid_field("command", "is proposed by a shard's own leader only"));
             }
             Some(

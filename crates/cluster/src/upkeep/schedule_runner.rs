@@ -158,6 +158,11 @@ impl Runner {
     fn begin_rounds(&mut self) -> Instant {
         let now = Instant::now();
         let mut wake = now + POLL;
+        // A restore loads the progress of schedules before the schedules, and these before other definitions.
+        if self.node.check_open(None).is_err() {
+            self.swept.clear();
+            return wake;
+        }
         let leading = self.node.replication.shards().into_values();
         for shard in leading.filter(|shard| shard.id() != CATALOG_SHARD && shard.leads()) {
             if self.busy.contains(&shard.id()) {

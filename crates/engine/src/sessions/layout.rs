@@ -19,6 +19,11 @@ pub(super) fn session_key(client_id: &[u8]) -> Bytes {
     client_key(SESSION, client_id, 0).freeze()
 }
 
+/// Returns the client whose session has this key; `None` for other keys.
+pub(super) fn client_of_session(key: &[u8]) -> Option<&[u8]> {
+    key.strip_prefix(&[SESSION])?.get(1..)
+}
+
 /// Returns the key of a reply. In the key, the client id is preceded by its length, so a client's replies are adjacent and sorted by
 /// sequence.
 pub(super) fn reply_key(client_id: &[u8], sequence: u64) -> Bytes {

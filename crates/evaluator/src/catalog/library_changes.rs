@@ -56,10 +56,14 @@ pub(crate) fn upload(
         }
         None => deleted_version(&request.name, transaction)?,
     };
+    if (1..=last_version).contains(&request.version.into()) {
+        let problem = format!("must be above {last_version}, the library's last version, not {}", request.version);
+        return Err(Failure::invalid_field("version", problem));
+    }
     let pins = inspected.requires.into_iter();
     let header = v1::Library {
         name: request.name.clone(),
-        version: last_version + 1,
+        version: (last_version + 1).max(request.version.into()),
         sha256: hexadecimal(&Sha256::digest(&request.source)),
         functions: inspected.functions,
         uploaded_at_ms: transaction.now_ms(),

@@ -34,3 +34,10 @@ pub(crate) use self::view::{CATALOG_WAIT, CatalogHandle, Found};
 
 /// The shard that holds the catalog.
 pub const CATALOG_SHARD: u32 = 0;
+
+/// Whether an entry belongs to a library, a schedule or a schema. A restore copies these entries. All others describe one cluster.
+pub fn is_definition(key: &[u8]) -> bool {
+    const PREFIXES: [&str; 6] =
+        ["library", "deleted-library/", "schedule/", "last-schedule", "sql-schema/", "sphivedb"];
+    PREFIXES.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+}

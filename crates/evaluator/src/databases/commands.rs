@@ -77,7 +77,7 @@ impl SqlCommands {
         }
     }
 
-    fn databases(&mut self) -> Result<&mut Databases, Failure> {
+    pub(crate) fn databases(&mut self) -> Result<&mut Databases, Failure> {
         match &mut self.databases {
             Some(databases) => Ok(databases),
             none => Ok(none.insert(Databases::new(self.limits)?)),

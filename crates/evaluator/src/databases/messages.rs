@@ -12,12 +12,13 @@ pub fn database_id(database: &SqlDatabase) -> DatabaseId {
     DatabaseId::new(database.dbfile, database.user.clone(), database.dbname.clone())
 }
 
-pub(crate) fn database_message(id: &DatabaseId) -> SqlDatabase {
+/// Returns the message that names a database.
+pub fn database_message(id: &DatabaseId) -> SqlDatabase {
     SqlDatabase { dbfile: id.dbfile, user: id.user.clone(), dbname: id.dbname.clone() }
 }
 
 /// Converts a request's statements, after `cirrus_engine::validate` has checked them.
-pub(crate) fn statements(statements: &[SqlStatement], scripts: bool) -> Result<Vec<Statement>, Failure> {
+pub fn statements(statements: &[SqlStatement], scripts: bool) -> Result<Vec<Statement>, Failure> {
     statements.iter().map(|one| statement(one, scripts)).collect()
 }
 
@@ -67,7 +68,8 @@ pub(crate) fn row_message(cells: Vec<Cell>) -> SqlRow {
     SqlRow { cells: cells.into_iter().map(cell_message).collect() }
 }
 
-pub(crate) fn results(results: Vec<ResultSet>) -> Vec<SqlResult> {
+/// Converts results for an answer.
+pub fn results(results: Vec<ResultSet>) -> Vec<SqlResult> {
     let message = |result: ResultSet| SqlResult {
         columns: result.columns.into_iter().map(column_message).collect(),
         rows: result.rows.into_iter().map(row_message).collect(),
@@ -116,6 +118,7 @@ pub(crate) fn info_message(info: DatabaseInfo) -> SqlDatabaseInfo {
             failed_at_ms: failure.failed_at_ms,
         }),
         busy: info.busy,
+        migration: info.migration,
     }
 }
 

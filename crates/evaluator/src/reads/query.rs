@@ -5,7 +5,9 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::query::Kind;
 use cirrus_proto::internal::v1::{Query, QueryResult, ScheduleList, ScheduleProgressResult, query_result};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{GetLibraryResponse, ReadConsistency, SqlGetSchemaResponse, SqlListSchemasResponse};
+use cirrus_proto::v1::{
+    GetLibraryResponse, ReadConsistency, SqlDbfileRange, SqlGetSchemaResponse, SqlListSchemasResponse,
+};
 use cirrus_replication::{MemoryView, Shard, SnapshotView};
 use tokio::time::Instant;
 
@@ -157,7 +159,10 @@ fn read(
             query_result::Kind::SqlGetSchema(SqlGetSchemaResponse { schema: Some(schema) })
         }
         Some(Kind::SqlListSchemas(_)) if shard_id == CATALOG_SHARD => {
-            query_result::Kind::SqlListSchemas(SqlListSchemasResponse { schemas: schemas::all(&Committed(view))? })
+            let (schemas, range) = (schemas::all(&Committed(view))?, schemas::sphivedb_settings(&Committed(view))?);
+            let sphivedb_dbfiles =
+                range.is_set.then_some(SqlDbfileRange { first: range.first_dbfile, last: range.last_dbfile });
+            query_result::Kind::SqlListSchemas(SqlListSchemasResponse { schemas, sphivedb_dbfiles })
         }
         Some(Kind::SqlGetSphivedbSettings(_)) if shard_id == CATALOG_SHARD => {
             query_result::Kind::SqlGetSphivedbSettings(schemas::sphivedb_settings(&Committed(view))?)

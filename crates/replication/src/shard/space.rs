@@ -51,11 +51,14 @@ fn stores_data(command: &Command) -> bool {
             | Kind::SqlRemove(_)
             | Kind::SweepExpired(_)
             | Kind::SweepLeftovers(_)
+            | Kind::SweepPages(_)
+            | Kind::NoteArchive(_)
             | Kind::SplitShard(_)
             | Kind::RequireCatalog(_)
             | Kind::ChangeLayout(_)
             | Kind::RegisterNode(_),
         ) => false,
+        Some(Kind::Load(load)) => !load.clear,
         Some(Kind::Batch(batch)) => {
             let deletes = |operation: &Option<Operation>| matches!(operation, Some(Operation::Delete(_)));
             !batch.operations.iter().all(|operation| deletes(&operation.operation))

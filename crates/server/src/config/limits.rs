@@ -52,6 +52,8 @@ pub struct LimitsSection {
     pub requests_in_flight: usize,
     /// Maximum number of concurrent scans on the node.
     pub scan_streams: usize,
+    /// Maximum number of open streams of changes on the node.
+    pub watchers: usize,
     /// Maximum number of open pipelines on the node.
     pub pipeline_streams: usize,
     /// Maximum number of concurrent requests on one pipeline. Above it, the node stops reading from the stream.
@@ -110,6 +112,7 @@ impl Default for LimitsSection {
             answer_idle_ms: 60_000,
             requests_in_flight: 16_384,
             scan_streams: 256,
+            watchers: 256,
             pipeline_streams: 512,
             pipeline_requests: 1024,
             pipeline_bytes: 4 * 1024 * 1024,

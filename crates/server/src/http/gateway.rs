@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `/v1/keys`, `/v1/keys/{key}` | `keys` |
 //! | `/v1/call/{procedure}` | `calls` |
+//! | `/v1/watch` | `events` |
 //! | `/v1/status` | the status of the whole cluster |
 //! | `/v1/openapi.json` | the description of all these paths |
 //!
@@ -24,13 +25,14 @@ use cirrus_proto::{Failure, Reason};
 
 use super::asked::{Asked, Gateway};
 use super::problem::Problem;
-use super::{calls, keys};
+use super::{calls, events, keys};
 
 /// Returns the routes.
 pub(crate) fn router(gateway: Gateway) -> Router {
     Router::new()
         .merge(keys::routes())
         .merge(calls::routes())
+        .merge(events::routes())
         .route("/v1/status", get(status))
         .route("/v1/openapi.json", get(describe))
         .route("/v1/{*path}", any(nothing))

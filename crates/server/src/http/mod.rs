@@ -10,6 +10,7 @@
 
 mod asked;
 mod calls;
+mod events;
 mod gateway;
 mod hosts;
 mod keys;

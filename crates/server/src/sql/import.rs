@@ -23,13 +23,13 @@ pub(super) async fn run(
     let mut messages = request.into_inner();
     let gathered = tokio::time::timeout_at(deadline, gather(edge, &mut messages)).await;
     let late = || Failure::new(Reason::DeadlineExceeded, "the file did not arrive before the deadline");
-    let (database, file) = gathered.map_err(|_| late())??;
+    let (database, file, migration) = gathered.map_err(|_| late())??;
     // If the client disconnects, this future is dropped. A separate task therefore stores the database, so that it is stored completely or
     // not at all.
     let node = Arc::clone(&edge.node);
     let storing = tokio::spawn(async move {
         let _admitted = admitted;
-        node.import_database(database, file, deadline).await
+        node.import_database(database, file, migration, deadline).await
     });
     let size_bytes = storing.await.map_err(|error| Failure::internal(format!("an import: {error}")))??;
     Ok(SqlImportResponse { size_bytes })
@@ -38,9 +38,9 @@ pub(super) async fn run(
 async fn gather(
     edge: &Edge,
     messages: &mut Streaming<SqlImportRequest>,
-) -> Result<(cirrus_proto::v1::SqlDatabase, Vec<u8>), Failure> {
+) -> Result<(cirrus_proto::v1::SqlDatabase, Vec<u8>, u64), Failure> {
     let limit = edge.node.sql_limits().database_bytes;
-    let mut database = None;
+    let (mut database, mut migration) = (None, 0);
     let mut file = Vec::new();
     let broken = |status: tonic::Status| {
         Failure::from_status(&status)
@@ -49,6 +49,7 @@ async fn gather(
     while let Some(message) = messages.message().await.map_err(broken)? {
         if let Some(named) = message.database {
             cirrus_engine::named_database(Some(&named))?;
+            migration = message.migration;
             if database.replace(named).is_some() {
                 return Err(Failure::invalid_field("database", "belongs in the first message only"));
             }
@@ -62,5 +63,5 @@ async fn gather(
         file.extend_from_slice(&message.chunk);
     }
     let database = database.ok_or_else(|| Failure::invalid_field("database", "must be set in the first message"))?;
-    Ok((database, file))
+    Ok((database, file, migration))
 }

@@ -50,8 +50,8 @@ pub use queue::Done;
 pub use shard::ShardLog;
 pub use tail::LogState;
 
-use crate::StorageError;
 use crate::durable_files::create_directory;
+use crate::{InspectedLog, LoggedReplica, StorageError};
 use appender::Appender;
 use preparer::Preparer;
 use queue::{Change, Operation, Queue};
@@ -185,6 +185,23 @@ impl NodeLog {
         });
         let writer = Writer::start(core.clone(), appender)?;
         Ok(Self { core, writer: Mutex::new(Some(writer)) })
+    }
+
+    /// Reads and checks a log without changing it.
+    ///
+    /// # Errors
+    /// Like [`Self::open`]; `Refused` if a node is using the log.
+    pub fn inspect(disk: &dyn Disk, directory: &Path) -> Result<InspectedLog, StorageError> {
+        let _lock = lock(disk, directory)?;
+        let replay = recovery::check(disk, directory)?.replay;
+        let owner = replay.owner.clone();
+        let replica = |(shard_id, on_disk)| {
+            let tail = Shard::recovered(on_disk).tail.into_inner();
+            let LogState { last_purged, last } = tail.state();
+            let exists = tail.replica_id != 0 && tail.replica_id & shard::REMOVED == 0;
+            exists.then_some((shard_id, LoggedReplica { replica_id: tail.replica_id, last_purged, last }))
+        };
+        Ok(InspectedLog { owner, replicas: replay.finish()?.0.into_iter().filter_map(replica).collect() })
     }
 
     /// Returns one shard's log, which is empty if the node has not seen the shard before. All handles of a shard share the same data.

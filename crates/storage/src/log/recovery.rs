@@ -10,7 +10,7 @@
 //! calls fsync.
 
 use std::collections::{HashMap, VecDeque};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -37,8 +37,17 @@ pub(super) struct Recovered {
     pub(super) spares: VecDeque<u64>,
 }
 
-/// Reads and checks the whole log. Changes no files until everything has been checked.
-pub(super) fn recover(disk: &dyn Disk, directory: &Path, segment_bytes: u64) -> Result<Recovered, StorageError> {
+/// A log that has been read and checked.
+pub(super) struct Checked {
+    pub(super) replay: Replay,
+    files: HashMap<u64, Arc<dyn DiskFile>>,
+    found: Option<Found>,
+    /// The last segment, if it has no records.
+    unused: Option<PathBuf>,
+}
+
+/// Reads and checks the whole log, and changes no files.
+pub(super) fn check(disk: &dyn Disk, directory: &Path) -> Result<Checked, StorageError> {
     let numbers = segment::list(disk, directory, SEGMENT)?;
     let mut replay = Replay::default();
     let mut files = HashMap::new();
@@ -66,6 +75,12 @@ pub(super) fn recover(disk: &dyn Disk, directory: &Path, segment_bytes: u64) -> 
         }
     }
 
+    Ok(Checked { replay, files, found, unused })
+}
+
+/// Reads and checks the whole log, and prepares its files for further records.
+pub(super) fn recover(disk: &dyn Disk, directory: &Path, segment_bytes: u64) -> Result<Recovered, StorageError> {
+    let Checked { replay, mut files, found, unused } = check(disk, directory)?;
     let owner = replay.owner.clone();
     let (shards, mut space) = replay.finish()?;
     // Remove the unused segment. It may contain parts of an incomplete record, which must not remain in a file with this number.

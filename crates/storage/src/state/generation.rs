@@ -34,11 +34,7 @@ impl Generations {
         let generations = Self { disk, root: root.to_owned() };
         let pointer = root.join(POINTER);
         let live = match generations.disk.read(&pointer) {
-            Ok(sealed) => {
-                let damaged = |problem| StorageError::Damaged(format!("{}: {problem}", pointer.display()));
-                let name = unseal_text(&sealed).map_err(|error| damaged(error.to_string()))?;
-                parse(&name).ok_or_else(|| damaged(format!("names {name:?}")))?
-            }
+            Ok(sealed) => named_by(&pointer, &sealed)?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 // `LIVE` is written before a new state's data, so data without this file means damage.
                 if let Some(number) = generations.numbers()?.first() {
@@ -132,6 +128,19 @@ fn remove(disk: &dyn Disk, path: &Path) {
     if let Err(error) = disk.remove_directory(path) {
         tracing::warn!(%error, path = %path.display(), "a replaced state's directory stays until the next start");
     }
+}
+
+/// Returns the directory of a state's live generation, and changes nothing.
+pub(super) fn live_directory(disk: &dyn Disk, root: &Path) -> Result<PathBuf, StorageError> {
+    let pointer = root.join(POINTER);
+    let sealed = disk.read(&pointer).map_err(StorageError::file("read", &pointer))?;
+    Ok(root.join(name_of(named_by(&pointer, &sealed)?)))
+}
+
+fn named_by(pointer: &Path, sealed: &[u8]) -> Result<u64, StorageError> {
+    let damaged = |problem| StorageError::Damaged(format!("{}: {problem}", pointer.display()));
+    let name = unseal_text(sealed).map_err(|error| damaged(error.to_string()))?;
+    parse(&name).ok_or_else(|| damaged(format!("names {name:?}")))
 }
 
 fn name_of(number: u64) -> String {

@@ -112,6 +112,14 @@ impl StateSnapshot<'_> {
         self.0.scan(table_name(table)?, start, end, true, visit)
     }
 
+    /// Visits a table's pairs from `start` on, without filling the cache. This suits a reader of everything.
+    ///
+    /// # Errors
+    /// The same as for [`ShardState::scan`].
+    pub fn scan_once(&self, table: Table, start: &[u8], visit: &mut Visit<'_>) -> Result<(), StorageError> {
+        self.0.scan(table_name(table)?, start, None, false, visit)
+    }
+
     /// Returns the applied id and the membership of this snapshot.
     ///
     /// # Errors

@@ -9,11 +9,12 @@ use std::path::Path;
 
 use cirrus_machine::Disk;
 
-use super::generation::Generations;
+use super::generation::{Generations, live_directory};
+use super::rocksdb_store::RocksDbStore;
 use super::{ApplyBatch, ShardState};
 use crate::durable_files::{create_directory, remove_directory, replace_file};
 use crate::sealed::{seal_text, unseal_text};
-use crate::{SharedResources, StorageError};
+use crate::{InspectedState, SharedResources, StorageError};
 
 const FILE_NAME: &str = "REPLICA";
 
@@ -31,8 +32,7 @@ impl ShardState {
         resources: &SharedResources,
     ) -> Result<Self, StorageError> {
         let (disk, path) = (&**resources.disk(), directory.join(FILE_NAME));
-        let number = |sealed: Vec<u8>| unseal_text(&sealed).ok().and_then(|text| text.parse::<u64>().ok());
-        match disk.read(&path).map(number) {
+        match disk.read(&path).map(named_replica) {
             Ok(Some(found)) if found == replica_id => {}
             Ok(found) if begins || found.is_some() => begin(disk, directory, replica_id)?,
             Ok(_) => return Err(StorageError::Damaged(format!("{}: does not name a replica", path.display()))),
@@ -49,6 +49,19 @@ impl ShardState {
             StorageError::Failed(text) if text.contains("No such file") => StorageError::Damaged(text),
             error => error,
         })
+    }
+
+    /// Reads a whole state on a real disk, and checks its blocks. Changes nothing.
+    ///
+    /// # Errors
+    /// `Damaged`, `Failed`.
+    pub fn inspect(directory: &Path, resources: &SharedResources) -> Result<InspectedState, StorageError> {
+        let (disk, path) = (&**resources.disk(), directory.join(FILE_NAME));
+        let replica_id = named_replica(disk.read(&path).map_err(StorageError::file("read", &path))?)
+            .ok_or_else(|| StorageError::Damaged(format!("{}: does not name a replica", path.display())))?;
+        let rocksdb = resources.rocksdb().ok_or_else(|| StorageError::Refused("the disk is simulated".to_owned()))?;
+        let (applied, keys) = RocksDbStore::inspect(&live_directory(disk, directory)?, resources.config(), rocksdb)?;
+        Ok(InspectedState { replica_id, applied: applied.log_id, keys })
     }
 
     /// Creates the state of another replica in `directory`: this state plus `batch`. Both share their table files as hard links. Nothing
@@ -69,6 +82,10 @@ impl ShardState {
         name(&**self.disk(), directory, replica_id)?;
         Ok(forked)
     }
+}
+
+fn named_replica(sealed: Vec<u8>) -> Option<u64> {
+    unseal_text(&sealed).ok()?.parse().ok()
 }
 
 fn begin(disk: &dyn Disk, directory: &Path, replica_id: u64) -> Result<(), StorageError> {

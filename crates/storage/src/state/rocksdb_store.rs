@@ -48,6 +48,32 @@ impl RocksDbStore {
         config: &StorageConfig,
         resources: &RocksDbResources,
     ) -> Result<Applied, StorageError> {
+        let db = Self::open_to_read(directory, config, resources)?;
+        applied(|table, key| get(&db, table, key, &ReadOptions::default()))
+    }
+
+    /// Reads all blocks of a state, which checks them. Returns the state's position in the log, and its number of keys.
+    pub(super) fn inspect(
+        directory: &Path,
+        config: &StorageConfig,
+        resources: &RocksDbResources,
+    ) -> Result<(Applied, u64), StorageError> {
+        let (db, mut keys) = (Self::open_to_read(directory, config, resources)?, 0);
+        for table in NAMES.into_iter().filter(|table| *table != APPLIED && db.cf_handle(table).is_some()) {
+            let mut count = |_: &[u8], _: &[u8]| {
+                keys += 1;
+                std::ops::ControlFlow::Continue(())
+            };
+            scan(&db, table, &[], None, &mut count, ReadOptions::default())?;
+        }
+        Ok((applied(|table, key| get(&db, table, key, &ReadOptions::default()))?, keys))
+    }
+
+    fn open_to_read(
+        directory: &Path,
+        config: &StorageConfig,
+        resources: &RocksDbResources,
+    ) -> Result<DB, StorageError> {
         let mut options = options(config, resources);
         options.create_if_missing(false);
         options.create_missing_column_families(false);
@@ -57,9 +83,8 @@ impl RocksDbStore {
             .into_iter()
             // A checkpoint from an older version does not have the newer tables. They are created when the state is opened.
             .filter(|family| !NEWER.contains(&family.name()) || present.iter().any(|name| name == family.name()));
-        let db = DB::open_cf_descriptors_read_only(&options, directory, families, false)
-            .map_err(StorageError::rocksdb("open it"))?;
-        applied(|table, key| get(&db, table, key, &ReadOptions::default()))
+        DB::open_cf_descriptors_read_only(&options, directory, families, false)
+            .map_err(StorageError::rocksdb("open it"))
     }
 }
 

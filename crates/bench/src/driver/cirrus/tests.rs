@@ -97,6 +97,11 @@ fn unused<T>() -> Answer<T> {
 impl KeyValue for FakeNode {
     type ScanStream = Answers<v1::ScanResponse>;
     type PipelineStream = Answers<v1::PipelineResponse>;
+    type WatchStream = Answers<v1::WatchResponse>;
+
+    async fn watch(&self, _: Request<v1::WatchRequest>) -> Answer<Self::WatchStream> {
+        unused()
+    }
 
     async fn get(&self, request: Request<GetRequest>) -> Answer<v1::GetResponse> {
         let key = request.into_inner().key;
@@ -231,6 +236,9 @@ impl Procedures for FakeNode {
 
 #[tonic::async_trait]
 impl Cluster for FakeNode {
+    async fn recover(&self, _: Request<v1::RecoverRequest>) -> Answer<v1::RecoverResponse> {
+        unused()
+    }
     async fn add_node(&self, _: Request<v1::AddNodeRequest>) -> Answer<v1::AddNodeResponse> {
         unused()
     }

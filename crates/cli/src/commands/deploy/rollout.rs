@@ -154,6 +154,7 @@ async fn store(
         stage_only: true,
         uploaded_by: author.to_owned(),
         pins: pins.iter().map(|(&name, &version)| LibraryPin { name: name.to_owned(), version }).collect(),
+        version: 0,
         request_id: None,
     };
     let answer = registry.upload(request).await.map_err(|error| (error.into(), None))?;

@@ -16,7 +16,7 @@ use super::path_pattern::PathPattern;
 use super::source::{Content, ENTRY_BYTES_MAX, Entry, Sink, Source, Stored};
 use super::tokyo_cabinet::TokyoCabinet;
 use crate::failure::CommandError;
-use crate::output::{at, cell};
+use crate::output::{at, database_name};
 
 /// Number of files sent at the same time. A node accepts this many by default (`sql.imports`).
 const IMPORTS_AT_ONCE: usize = 4;
@@ -28,9 +28,12 @@ const PAUSE: Duration = Duration::from_millis(250);
 const LOGS: [&str; 2] = ["-wal", "-journal"];
 
 /// A database's name, and the contents of its SQLite file.
+#[derive(Clone, Debug, PartialEq)]
 pub(super) struct DatabaseFile {
-    database: SqlDatabase,
+    pub(super) database: SqlDatabase,
     pub(super) file: Bytes,
+    /// The number of the last migration that the database has had.
+    pub(super) migration: u64,
 }
 
 impl Content for DatabaseFile {
@@ -39,9 +42,7 @@ impl Content for DatabaseFile {
     }
 
     fn name(&self) -> String {
-        let SqlDatabase { dbfile, user, dbname } = &self.database;
-        let name = format!("{}/{dbname}", cell(user));
-        if *dbfile == 0 { name } else { format!("{name} of dbfile {dbfile}") }
+        database_name(&self.database)
     }
 }
 
@@ -108,6 +109,7 @@ impl Source for DatabaseFiles {
                         let content = content.map(|pair| DatabaseFile {
                             database: SqlDatabase { user: pair.key, ..database },
                             file: pair.value,
+                            migration: 0,
                         });
                         return Ok(self.entry(content));
                     }
@@ -127,7 +129,7 @@ impl Source for DatabaseFiles {
                 Some(Err(problem)) => return Ok(self.entry(Err(at(&place, problem)))),
             };
             if !self.pattern.of_tokyo_cabinet {
-                let content = read(&place).map(|file| DatabaseFile { database, file });
+                let content = read(&place).map(|file| DatabaseFile { database, file, migration: 0 });
                 return Ok(self.entry(content));
             }
             match TokyoCabinet::open(&place) {
@@ -183,7 +185,8 @@ impl Databases {
     }
 
     /// Stores a database unless it already exists. Returns whether it was stored.
-    async fn import(&self, database: &SqlDatabase, file: &Bytes) -> Result<bool, ClientError> {
+    async fn import(&self, content: &DatabaseFile) -> Result<bool, ClientError> {
+        let DatabaseFile { database, file, migration } = content;
         // SQLite treats an empty file as an empty database, and Cirrus treats a missing database as empty. So there is nothing to send.
         if file.is_empty() {
             return Ok(true);
@@ -197,7 +200,7 @@ impl Databases {
         }
         let (mut attempt, mut perhaps_stored) = (1, false);
         loop {
-            match self.client.import_database(database.clone(), file.clone()).await {
+            match self.client.import_migrated_database(database.clone(), file.clone(), *migration).await {
                 Ok(_) => return Ok(true),
                 Err(error) if error.reason() == Some(Reason::DatabaseExists) => return Ok(perhaps_stored),
                 Err(error) if attempt == ATTEMPTS || !may_pass(&error) => return Err(error),
@@ -222,7 +225,7 @@ fn may_pass(error: &ClientError) -> bool {
 impl Sink<DatabaseFile> for Databases {
     async fn store(&self, files: Vec<(u64, DatabaseFile)>) -> Result<Stored, ClientError> {
         let import = |(number, content): (u64, DatabaseFile)| async move {
-            let answer = self.import(&content.database, &content.file).await;
+            let answer = self.import(&content).await;
             (number, content, answer)
         };
         let mut answers = std::pin::pin!(stream::iter(files).map(import).buffer_unordered(IMPORTS_AT_ONCE));

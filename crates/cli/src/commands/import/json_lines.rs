@@ -1,20 +1,26 @@
-//! Reads keys from the JSON lines of `GET /v1/keys`, or from the array of `cirrus scan -o json`, which has one element per line.
+//! Reads the JSON lines of `cirrus export` or `GET /v1/keys`, or the array of `cirrus scan -o json`, which has one element per line.
 
 use std::path::Path;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use cirrus_client::v1::SqlDatabase;
 use serde_json::{Map, Value};
 
+use super::databases::DatabaseFile;
+use super::everything::Item;
 use super::keys::Pair;
 use super::lines::Lines;
 use super::source::{Entry, Source};
+use crate::export_format::{FORMAT, Line};
 
 pub(super) struct JsonLines {
     lines: Lines,
     /// Whether an array has begun and has not ended yet.
     in_array: bool,
+    /// Whether an export has begun and has not ended yet.
+    in_export: bool,
 }
 
 impl JsonLines {
@@ -23,18 +29,45 @@ impl JsonLines {
     }
 
     fn new(lines: Lines) -> Self {
-        JsonLines { lines, in_array: false }
+        JsonLines { lines, in_array: false, in_export: false }
+    }
+
+    /// Returns `None` for the first and the last line of an export.
+    fn item(&mut self, mut value: Value) -> Result<Option<Item>, String> {
+        if value.get("type").is_none_or(|kind| kind == "key") {
+            value.as_object_mut().map(|fields| fields.remove("type"));
+            return pair(value).map(|pair| Some(Item::Key(pair)));
+        }
+        let line = serde_json::from_value(value).map_err(|error| error.to_string())?;
+        match line {
+            Line::Begin { format, .. } if format > FORMAT => {
+                Err(format!("format: is {format}, and this version reads {FORMAT}"))
+            }
+            Line::Begin { .. } | Line::End { .. } => {
+                self.in_export = matches!(line, Line::Begin { .. });
+                Ok(None)
+            }
+            Line::Database { user, dbname, dbfile, migration, file_base64 } => {
+                let file = BASE64_STANDARD.decode(file_base64).map_err(|error| format!("file_base64: {error}"))?.into();
+                Ok(Some(Item::Database(DatabaseFile {
+                    database: SqlDatabase { dbfile, user: user.0, dbname },
+                    file,
+                    migration,
+                })))
+            }
+            definition => Ok(Some(Item::Definition(definition))),
+        }
     }
 }
 
 impl Source for JsonLines {
-    type Content = Pair;
+    type Content = Item;
 
     fn unit(&self) -> &'static str {
         "line"
     }
 
-    fn next(&mut self) -> Result<Option<Entry<Pair>>, String> {
+    fn next(&mut self) -> Result<Option<Entry<Item>>, String> {
         while let Some((number, line)) = self.lines.next()? {
             let line = match line {
                 Ok(line) => line,
@@ -51,14 +84,18 @@ impl Source for JsonLines {
                     {
                         return Err(format!("line {number}: the export failed here, so it is incomplete: {error}"));
                     }
-                    let content = object.map_err(|error| format!("is no JSON: {error}")).and_then(pair);
-                    return Ok(Some(Entry { number, content }));
+                    let content =
+                        object.map_err(|error| format!("is no JSON: {error}")).and_then(|value| self.item(value));
+                    if let Some(content) = content.transpose() {
+                        return Ok(Some(Entry { number, content }));
+                    }
                 }
             }
         }
-        match self.in_array {
-            true => Err("the export is incomplete: its array has no end".to_owned()),
-            false => Ok(None),
+        match (self.in_array, self.in_export) {
+            (true, _) => Err("the export is incomplete: its array has no end".to_owned()),
+            (_, true) => Err("the export is incomplete: it has no line of type end".to_owned()),
+            _ => Ok(None),
         }
     }
 
@@ -111,7 +148,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    type Entries = Vec<(u64, Result<Pair, String>)>;
+    type Entries = Vec<(u64, Result<Item, String>)>;
 
     /// Returns each entry with its line number, and the error at which reading stopped, if any.
     fn read(text: &'static str) -> (Entries, Option<String>) {
@@ -126,8 +163,8 @@ mod tests {
         }
     }
 
-    fn pair_of(key: &'static [u8], value: &'static [u8], flags: u32, expires_at_ms: u64) -> Pair {
-        Pair { key: key.into(), value: value.into(), flags, expires_at_ms }
+    fn pair_of(key: &'static [u8], value: &'static [u8], flags: u32, expires_at_ms: u64) -> Item {
+        Item::Key(Pair { key: key.into(), value: value.into(), flags, expires_at_ms })
     }
 
     #[test]
@@ -150,6 +187,8 @@ mod tests {
         let (entries, problem) = read("{\"key\":\"a\",\"value\":\"1\"}\n{\"error\":{\"reason\":\"NO_LEADER\"}}\n");
         assert_eq!(entries.len(), 1);
         assert!(problem.unwrap().starts_with("line 2: the export failed here"));
+        let (_, problem) = read(r#"{"type":"begin","format":1,"cluster_id":"","at_ms":0}"#);
+        assert_eq!(problem.unwrap(), "the export is incomplete: it has no line of type end");
     }
 
     #[test]
@@ -165,6 +204,9 @@ mod tests {
             (r#"{"key":"a","value":"","flags":4294967296}"#, "flags: must be at most 4294967295"),
             (r#"{"key":"a","value":"","expires_at_ms":-1}"#, "expires_at_ms: must be a whole number"),
             (r#"{"key":"a","value":"","ttl_ms":1}"#, "ttl_ms: is no field"),
+            (r#"{"type":"table"}"#, "unknown variant `table`"),
+            (r#"{"type":"sphivedb","first_dbfile":0}"#, "missing field `last_dbfile`"),
+            (r#"{"type":"begin","format":2,"cluster_id":"","at_ms":0}"#, "format: is 2"),
         ] {
             let (entries, problem) = read(text);
             assert_eq!(problem, None);

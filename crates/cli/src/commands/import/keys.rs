@@ -1,7 +1,6 @@
 //! Writes keys in batches: one batch at a time for each shard, and all shards in parallel.
 
 use std::collections::{BTreeMap, HashSet};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use cirrus_client::v1::{PutRequest, WriteCondition, WriteOperation, write_condition, write_operation};
@@ -11,6 +10,7 @@ use futures::future::try_join_all;
 
 use super::absent_keys;
 use super::source::{Content, Sink, Stored};
+use crate::moments::now_ms;
 use crate::output::cell;
 
 /// Maximum number of operations in a batch, and maximum total size of their keys and values. A larger pair gets its own batch.
@@ -53,11 +53,6 @@ impl Pair {
             request_id: None,
         })
     }
-}
-
-fn now_ms() -> u64 {
-    // If the clock is set to a time before 1970, nothing has expired.
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
 /// Stores keys in a cluster.

@@ -12,6 +12,7 @@
 mod absent_keys;
 mod checks;
 mod databases;
+mod everything;
 mod json_lines;
 mod keys;
 mod lightcloud;
@@ -45,7 +46,13 @@ pub(super) async fn run(global: &Global, command: ImportCommand) -> Outcome {
         }
         ImportCommand::Json { file, keys } => {
             let source = JsonLines::open(&file).map_err(CommandError::local)?;
-            import_keys(global, source, false, keys).await
+            match keys.options.dry_run {
+                true => run::run(global.output, keys.options, source, everything::checked()).await,
+                false => {
+                    let sink = everything::in_cluster(global.client().await?, keys.if_absent);
+                    run::run(global.output, keys.options, source, sink).await
+                }
+            }
         }
         ImportCommand::TokyoCabinet { file, lightcloud, keys } => {
             let source = TokyoCabinet::open(&file).map_err(CommandError::local)?;

@@ -10,7 +10,7 @@ mod shell;
 
 use std::process::ExitCode;
 
-use cirrus_client::v1::{SqlDatabase, SqlQueryStreamRequest, SqlStatement};
+use cirrus_client::v1::{HistoryQueryRequest, Moment, SqlDatabase, SqlQueryStreamRequest, SqlStatement};
 
 use super::Outcome;
 use crate::arguments::{Global, SqlCommand};
@@ -23,7 +23,13 @@ pub(super) async fn run(global: &Global, command: SqlCommand) -> Outcome {
             results::print(global.output, &answer.results)?;
             Ok(ExitCode::SUCCESS)
         }
-        SqlCommand::Query { database, statements, parameters, consistency } => {
+        SqlCommand::Query { database, statements, parameters, at: Some(at_ms), .. } => {
+            let (database, statements) = (Some(database.into()), parameters::bind(statements, parameters)?);
+            let request = HistoryQueryRequest { database, statements, moment: Some(Moment::at(at_ms)) };
+            results::print(global.output, &global.client_for_the_past().await?.query_past(request).await?.results)?;
+            Ok(ExitCode::SUCCESS)
+        }
+        SqlCommand::Query { database, statements, parameters, consistency, at: None } => {
             let request = SqlQueryStreamRequest {
                 database: Some(SqlDatabase::from(database)),
                 statements: parameters::bind(statements, parameters)?,

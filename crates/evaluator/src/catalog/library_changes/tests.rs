@@ -48,6 +48,7 @@ impl Catalog {
             uploaded_by: "ada".to_owned(),
             request_id: None,
             pins: pins.collect(),
+            version: 0,
         };
         match self.change(|transaction| upload(&request, transaction))? {
             reply::Kind::UploadLibrary(v1::UploadLibraryResponse { library, activation, .. }) => {

@@ -1,0 +1,152 @@
+//! Manifests, and the chunks of the bases that they name.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::{Base, Chunk, Effect, LogCursor, Manifest, ShardBackup, StatePage, Table};
+use cirrus_proto::v1::Backup;
+use cirrus_proto::{Failure, Reason};
+
+use crate::Archive;
+use crate::log::{first_gap, segment_folder};
+
+pub(crate) const BACKUPS: &str = "backups";
+pub(crate) const BASES: &str = "bases";
+/// A chunk's description has this much of its first and last key.
+const KEY_BYTES_KEPT: usize = 64;
+
+pub(crate) fn manifest_name(number: u64) -> String {
+    format!("{BACKUPS}/{number:06}")
+}
+
+pub(crate) fn chunk_name(base: &Base, chunk: &Chunk) -> String {
+    format!("{BASES}/{}/{:06}-{:016x}", base.start.unwrap_or_default().shard_id, base.backup_number, chunk.id)
+}
+
+/// Returns the number of the backup for which a chunk was written.
+pub(crate) fn backup_of_chunk(name: &str) -> Option<u64> {
+    name.rsplit_once('/')?.1.split_once('-')?.0.parse().ok()
+}
+
+/// Returns the place in a shard's log at which a backup ends.
+pub fn end_of(shard: &ShardBackup) -> LogCursor {
+    shard.log.and_then(|log| log.end).unwrap_or_default()
+}
+
+/// Returns a shard's base, and the cursor from which the log completes it. The cursor has the slots that the shard had in the backup.
+pub fn base_of(shard: &ShardBackup) -> (Base, LogCursor) {
+    let base = shard.base.clone().unwrap_or_default();
+    let start = LogCursor { slots: end_of(shard).slots, ..base.start.unwrap_or_default() };
+    (base, start)
+}
+
+impl Archive {
+    /// Returns the numbers of the complete backups, in ascending order.
+    pub async fn backup_numbers(&self) -> Result<Vec<u64>, Failure> {
+        let files = self.list(BACKUPS).await?;
+        let mut numbers: Vec<u64> =
+            files.iter().filter_map(|file| file.name.rsplit_once('/')?.1.parse().ok()).collect();
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+
+    /// Returns a backup's manifest.
+    pub async fn manifest(&self, number: u64) -> Result<Manifest, Failure> {
+        self.read(&manifest_name(number)).await
+    }
+
+    /// Returns the intact manifests from the oldest to the newest, and the numbers of the damaged ones.
+    pub async fn manifests(&self) -> Result<(Vec<Manifest>, Vec<u64>), Failure> {
+        let (mut intact, mut damaged) = (Vec::new(), Vec::new());
+        for number in self.backup_numbers().await? {
+            match self.read_if_present(&manifest_name(number)).await {
+                Err(failure) if failure.reason == Reason::ArchiveDamaged => damaged.push(number),
+                // A backup may just have been pruned.
+                other => intact.extend(other?),
+            }
+        }
+        Ok((intact, damaged))
+    }
+
+    /// Returns the newest backup up to a time. If all are later, returns the oldest one, and if there is none, `None`.
+    pub async fn nearest_manifest(&self, at_ms: u64) -> Result<Option<Manifest>, Failure> {
+        let mut nearest: Option<Manifest> = None;
+        for number in self.backup_numbers().await?.into_iter().rev() {
+            if nearest.as_ref().is_some_and(|found| found.at_ms <= at_ms) {
+                break;
+            }
+            nearest = self.read_if_present(&manifest_name(number)).await?.or(nearest);
+        }
+        Ok(nearest)
+    }
+
+    /// Returns the newest backup up to a time. Fails with HISTORY_PURGED if there is none.
+    pub async fn manifest_until(&self, at_ms: u64) -> Result<Manifest, Failure> {
+        let text = match self.nearest_manifest(at_ms).await? {
+            Some(manifest) if manifest.at_ms <= at_ms => return Ok(manifest),
+            Some(oldest) => {
+                let (asked, first) = (cirrus_proto::time_with_ms(at_ms), cirrus_proto::time_with_ms(oldest.at_ms));
+                format!("{asked} is before the oldest backup at {}, which is of {first}", self.url())
+            }
+            None => format!("{} has no complete backup", self.url()),
+        };
+        Err(Failure::new(Reason::HistoryPurged, text))
+    }
+
+    /// Completes a backup. Fails with ARCHIVE_DAMAGED if a file that it needs is missing. Fills in the manifest's `bytes`.
+    pub async fn write_manifest(&self, manifest: &mut Manifest) -> Result<(), Failure> {
+        manifest.bytes = 0;
+        for shard in &manifest.shards {
+            manifest.bytes += self.check_complete(shard).await?;
+        }
+        self.write(&manifest_name(manifest.number), manifest.clone()).await.map(drop)
+    }
+
+    /// Checks that all files for a shard's part of a backup exist, and returns their size.
+    pub(crate) async fn check_complete(&self, shard: &ShardBackup) -> Result<u64, Failure> {
+        let ((base, start), end) = (base_of(shard), end_of(shard));
+        let listed = self.list(&format!("{BASES}/{}", end.shard_id)).await?;
+        let sizes: BTreeMap<String, u64> = listed.into_iter().map(|file| (file.name, file.bytes)).collect();
+        if let Some(name) =
+            base.chunks.iter().map(|chunk| chunk_name(&base, chunk)).find(|name| !sizes.contains_key(name))
+        {
+            return Err(self.damaged(&name, "is missing"));
+        }
+        let segments = self.segments(end.shard_id).await?;
+        if let Some(index) = first_gap(&segments, start.index, end.index) {
+            return Err(self.damaged(&segment_folder(end.shard_id), format!("lacks the file with entry {index}")));
+        }
+        let needed =
+            segments.iter().filter(|segment| segment.last_index > start.index && segment.after_index < end.index);
+        Ok(needed.map(|segment| segment.bytes).chain(base.chunks.iter().map(|chunk| chunk.bytes)).sum())
+    }
+
+    /// Writes consecutive pairs of one table as a chunk of a base, and returns the chunk's description.
+    pub async fn write_chunk(&self, base: &Base, table: Table, page: StatePage) -> Result<Chunk, Failure> {
+        let beginning = |pair: Option<&Effect>| {
+            pair.map_or_else(Bytes::new, |pair| Bytes::copy_from_slice(&pair.key[..pair.key.len().min(KEY_BYTES_KEPT)]))
+        };
+        let (first_key, last_key) = (beginning(page.pairs.first()), beginning(page.pairs.last()));
+        // A deposed leader may still be writing. With random names, it cannot replace its successor's files.
+        let chunk = Chunk { id: rand::random(), table: table.into(), first_key, last_key, bytes: 0 };
+        Ok(Chunk { bytes: self.write(&chunk_name(base, &chunk), page).await?, ..chunk })
+    }
+
+    /// Returns the pairs in a chunk.
+    pub async fn read_chunk(&self, base: &Base, chunk: &Chunk) -> Result<Vec<Effect>, Failure> {
+        Ok(self.read::<StatePage>(&chunk_name(base, chunk)).await?.pairs)
+    }
+
+    /// Whether a chunk may have keys with this prefix.
+    pub fn may_have_prefix(chunk: &Chunk, prefix: &[u8]) -> bool {
+        let prefix = &prefix[..prefix.len().min(KEY_BYTES_KEPT)];
+        prefix <= &chunk.last_key[..] && (&chunk.first_key[..] <= prefix || chunk.first_key.starts_with(prefix))
+    }
+
+    /// Describes a backup for clients.
+    pub fn summary(&self, manifest: &Manifest) -> Backup {
+        let Manifest { number, at_ms, automatic, bytes, new_bytes, .. } = *manifest;
+        let shard_count = manifest.shards.len().saturating_sub(1) as u32;
+        Backup { url: self.url().to_owned(), number, at_ms, bytes, new_bytes, shard_count, automatic }
+    }
+}

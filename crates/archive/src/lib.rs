@@ -1,0 +1,35 @@
+//! The files of backups and of the archived log, in a directory or an object store.
+//!
+//! This crate owns their names and their format. It needs no cluster, so `cirrus backup list`, `verify` and `prune` use it directly.
+//!
+//! ```text
+//! ARCHIVE                          whose archive this is
+//! END                              how far each shard's log is archived
+//! backups/N                        the manifest of backup N
+//! bases/SHARD/N-ID                 a chunk of a shard's state, copied for backup N
+//! log/SHARD/LAST-AFTER-TIME[-split]  the shard's log entries after AFTER, up to LAST
+//! ```
+//!
+//! Invariants:
+//! - A file appears completely or not at all. Its checksum covers its name and all its bytes.
+//! - A backup exists once its manifest does, which is written after all files that it needs, and is deleted before them.
+//! - Segments hold only committed entries. Two segments may overlap, and then agree. Readers take each entry once.
+//!
+//! `cirrus-cluster` decides what to write (`backup/`), and restores from these files (`history/`).
+
+mod backups;
+mod format;
+mod location;
+mod log;
+mod prune;
+mod store;
+#[cfg(test)]
+mod tests;
+mod verify;
+
+pub use backups::{base_of, end_of};
+pub use location::normal_url;
+pub use log::{ArchivedLog, SEGMENT_BYTES, SegmentName, small_end};
+pub use prune::Pruned;
+pub use store::Archive;
+pub use verify::Verified;

@@ -1,0 +1,180 @@
+//! Reads, writes, lists and deletes the files at one URL.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_machine::threads;
+use cirrus_proto::internal::v1::{ArchiveEnd, ArchiveMarker};
+use cirrus_proto::{Failure, Reason};
+use futures::{StreamExt as _, TryStreamExt as _};
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt as _};
+use prost::Message;
+
+use crate::{format, location};
+
+pub(crate) const MARKER: &str = "ARCHIVE";
+pub(crate) const END: &str = "END";
+/// Time limit for one operation. A network file system may otherwise never answer.
+const OPERATION_BOUND: Duration = Duration::from_secs(120);
+
+/// The files at one URL. Clones share their connections.
+///
+/// All methods fail with ARCHIVE_UNAVAILABLE if the store cannot be used, and with ARCHIVE_DAMAGED if a file is damaged, or is missing
+/// although it is needed.
+#[derive(Clone)]
+pub struct Archive {
+    url: Arc<str>,
+    store: Arc<dyn ObjectStore>,
+    root: Path,
+}
+
+/// A file in a listing.
+pub(crate) struct Listed {
+    /// Its path below the archive's URL.
+    pub(crate) name: String,
+    pub(crate) bytes: u64,
+}
+
+impl Archive {
+    /// Prepares access to a URL, which need not exist yet. Fails with INVALID_FIELD if it is malformed.
+    pub async fn open(url: &str) -> Result<Archive, Failure> {
+        let url: Arc<str> = location::normal_url(url)?.into();
+        let opening = threads::spawn_blocking(move || location::open(&url).map(|opened| (url, opened)));
+        let (url, (store, root)) = opening.await.map_err(Failure::internal)??;
+        Ok(Archive { url, store, root })
+    }
+
+    /// Returns the URL in its normal form.
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Returns whose archive this is; `None` if the place is unused.
+    pub async fn marker(&self) -> Result<Option<ArchiveMarker>, Failure> {
+        self.read_if_present(MARKER).await
+    }
+
+    /// Like [`Archive::marker`], but fails with INVALID_FIELD if the place is unused.
+    pub async fn required_marker(&self) -> Result<ArchiveMarker, Failure> {
+        let missing = || Failure::invalid_field("url", format!("{} has no file {MARKER}, and so no backups", self.url));
+        self.marker().await?.ok_or_else(missing)
+    }
+
+    /// Begins an archive. Fails with INVALID_FIELD if the place contains other files.
+    pub async fn begin(&self, marker: &ArchiveMarker) -> Result<(), Failure> {
+        if let Some(file) = self.bounded(self.store.list(Some(&self.root)).try_next()).await? {
+            let problem = format!("{} is neither empty nor an archive: it contains {}", self.url, file.location);
+            return Err(Failure::invalid_field("url", problem));
+        }
+        self.write(MARKER, marker.clone()).await.map(drop)
+    }
+
+    /// Checks that this process sees the archive with this id. Otherwise, a node whose share is not mounted would fill its own disk.
+    pub async fn check_is(&self, archive_id: u64) -> Result<(), Failure> {
+        if self.marker().await?.is_some_and(|marker| marker.archive_id == archive_id) {
+            return Ok(());
+        }
+        let text = format!(
+            "{} lacks this cluster's file {MARKER}. All nodes must share the directory. If it was emptied, use `cirrus backup create`",
+            self.url
+        );
+        Err(Failure::new(Reason::ArchiveUnavailable, text))
+    }
+
+    /// Returns how far the log is archived; `None` before the first entries are.
+    pub async fn end(&self) -> Result<Option<ArchiveEnd>, Failure> {
+        self.read_if_present(END).await
+    }
+
+    /// Like [`Archive::end`], for an archive that has a backup.
+    pub async fn required_end(&self) -> Result<ArchiveEnd, Failure> {
+        self.read(END).await
+    }
+
+    /// Records how far the log is archived.
+    pub async fn write_end(&self, end: ArchiveEnd) -> Result<(), Failure> {
+        self.write(END, end).await.map(drop)
+    }
+
+    pub(crate) fn damaged(&self, name: &str, problem: impl std::fmt::Display) -> Failure {
+        Failure::new(Reason::ArchiveDamaged, format!("{}/{name} {problem}", self.url)).with("file", name)
+    }
+
+    fn path(&self, name: &str) -> Path {
+        self.root.parts().chain(Path::from(name).parts()).collect()
+    }
+
+    async fn bounded<T>(&self, operation: impl Future<Output = object_store::Result<T>>) -> Result<T, Failure> {
+        let problem = match tokio::time::timeout(OPERATION_BOUND, operation).await {
+            Ok(Ok(outcome)) => return Ok(outcome),
+            Ok(Err(error)) => format!("{:.400}", error.to_string().replace(char::is_control, " ")),
+            Err(_) => format!("no answer in {} s", OPERATION_BOUND.as_secs()),
+        };
+        // The long delay makes clients report this instead of trying again.
+        Err(Failure::new(Reason::ArchiveUnavailable, format!("{}: {problem}", self.url))
+            .retry_after(Duration::from_secs(5)))
+    }
+
+    /// Writes a file, and returns its size.
+    pub(crate) async fn write(&self, name: &str, message: impl Message + 'static) -> Result<u64, Failure> {
+        let own_name = name.to_owned();
+        let file =
+            threads::spawn_blocking(move || format::encode(&own_name, &message)).await.map_err(Failure::internal)?;
+        let bytes = file.len() as u64;
+        self.bounded(self.store.put(&self.path(name), file.into())).await.map(|_| bytes)
+    }
+
+    pub(crate) async fn read<M: Message + Default + 'static>(&self, name: &str) -> Result<M, Failure> {
+        self.read_if_present(name).await?.ok_or_else(|| self.damaged(name, "is missing"))
+    }
+
+    pub(crate) async fn read_if_present<M: Message + Default + 'static>(
+        &self,
+        name: &str,
+    ) -> Result<Option<M>, Failure> {
+        let path = self.path(name);
+        let found = self.bounded(async {
+            match self.store.get(&path).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(None),
+                other => other.map(Some),
+            }
+        });
+        let Some(found) = found.await? else { return Ok(None) };
+        if found.meta.size > format::FILE_BYTES_MAX as u64 {
+            return Err(self.damaged(
+                name,
+                format!("has {} bytes, above the limit of {}", found.meta.size, format::FILE_BYTES_MAX),
+            ));
+        }
+        let (file, own_name) = (self.bounded(found.bytes()).await?, name.to_owned());
+        let decoded =
+            threads::spawn_blocking(move || format::decode(&own_name, &file)).await.map_err(Failure::internal)?;
+        decoded.map(Some).map_err(|problem| self.damaged(name, problem))
+    }
+
+    /// Returns the files in a folder and below it, sorted by name.
+    pub(crate) async fn list(&self, folder: &str) -> Result<Vec<Listed>, Failure> {
+        let found: Vec<_> = self.bounded(self.store.list(Some(&self.path(folder))).try_collect()).await?;
+        let mut files = Vec::with_capacity(found.len());
+        for file in found {
+            let parts: Path = file.location.prefix_match(&self.root).into_iter().flatten().collect();
+            files.push(Listed { name: parts.to_string(), bytes: file.size });
+        }
+        files.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        Ok(files)
+    }
+
+    /// Deletes files. Those that are gone already count as deleted.
+    pub(crate) async fn delete(&self, names: &[String]) -> Result<(), Failure> {
+        for some in names.chunks(1000) {
+            let paths: Vec<_> = some.iter().map(|name| Ok(self.path(name))).collect();
+            let deleted = self.store.delete_stream(futures::stream::iter(paths).boxed()).map(|outcome| match outcome {
+                Err(object_store::Error::NotFound { .. }) => Ok(()),
+                other => other.map(drop),
+            });
+            self.bounded(deleted.try_collect::<()>()).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,31 @@
+//! `cirrus restore`: fills an empty cluster from an archive.
+
+use cirrus_client::v1::RestoreRequest;
+use cirrus_client::v1::restore_request::Until;
+
+use super::status::origin_object;
+use super::{conclude, progress_bar};
+use crate::arguments::{Global, RestoreArgs};
+use crate::commands::Outcome;
+use crate::failure::CommandError;
+use crate::output::{on_one_line, time_with_ms};
+
+pub(crate) async fn run(global: &Global, args: RestoreArgs) -> Outcome {
+    let until = args.at.map(Until::AtMs).or(args.before.map(Until::BeforeRequest));
+    let request = RestoreRequest { url: args.url, backup_number: args.backup.unwrap_or(0), until };
+    let (client, show) = (global.client().await?, progress_bar());
+    let restored = client.restore(request, move |progress| show(progress.read_bytes, progress.total_bytes)).await;
+    let origin = restored.map_err(|error| match error.failure {
+        Some(_) => CommandError::from(error),
+        None => {
+            CommandError::from(error).map_message(|message| format!("{message}. Repeat the command to begin again"))
+        }
+    })?;
+    let text = format!(
+        "Restored cluster {} as of {}, from backup {} and the log.\nBack this cluster up to a new place: `cirrus backup create URL`.",
+        on_one_line(&origin.cluster_id),
+        time_with_ms(origin.at_ms),
+        origin.backup_number
+    );
+    conclude(global, &text, &origin_object(&origin))
+}

@@ -1,0 +1,180 @@
+//! `cirrus export`: prints everything as JSON lines, in the order in which an import needs it.
+
+use std::io::{self, BufWriter, Write as _};
+use std::process::ExitCode;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use cirrus_client::json::{pair_to_json, to_json};
+use cirrus_client::v1::{MissedTicks, ScanRequest, SqlDatabaseInfo, SqlExportRequest, SqlListRequest};
+use cirrus_client::{Client, ClientError, Reason};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use indicatif::ProgressBar;
+use serde::Serialize;
+
+use super::Outcome;
+use crate::arguments::Global;
+use crate::export_format::{FORMAT, Line, Migration, Pin, Text};
+use crate::failure::CommandError;
+use crate::moments::now_ms;
+use crate::output;
+
+const DATABASES_AT_ONCE: usize = 4;
+
+struct Export {
+    client: Client,
+    out: BufWriter<io::Stdout>,
+    lines: u64,
+    spinner: ProgressBar,
+}
+
+pub(super) async fn run(global: &Global) -> Outcome {
+    let is_piped = !io::IsTerminal::is_terminal(&io::stdout());
+    let spinner = if is_piped { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
+    let mut export = Export { client: global.client().await?, out: BufWriter::new(io::stdout()), lines: 0, spinner };
+    let cluster_id = export.client.status().await?.cluster_id;
+    export.write(&Line::Begin { format: FORMAT, cluster_id, at_ms: now_ms() })?;
+    export.schemas().await?;
+    export.libraries().await?;
+    export.keys().await?;
+    export.databases().await?;
+    // Schedules come last, so that they do not run on half of the data.
+    export.schedules().await?;
+    export.write(&Line::End {})?;
+    export.out.flush()?;
+    Ok(ExitCode::SUCCESS)
+}
+
+impl Export {
+    fn write(&mut self, line: &impl Serialize) -> io::Result<()> {
+        serde_json::to_writer(&mut self.out, line)?;
+        self.lines += 1;
+        if self.lines.is_multiple_of(256) {
+            self.spinner.set_message(format!("{} lines", self.lines));
+        }
+        self.out.write_all(b"\n")
+    }
+
+    async fn schemas(&mut self) -> Result<(), CommandError> {
+        let listed = self.client.list_schemas_with_dbfiles().await?;
+        for listed in listed.schemas {
+            let schema = self.client.get_schema(listed.dbname).await?;
+            let migrations = schema.migrations.into_iter().map(|one| Migration {
+                number: one.number,
+                sql: one.sql,
+                on_new: one.on_new,
+            });
+            self.write(&Line::Schema { dbname: schema.dbname, ddl: schema.ddl, migrations: migrations.collect() })?;
+        }
+        if let Some(range) = listed.sphivedb_dbfiles {
+            self.write(&Line::Sphivedb { first_dbfile: range.first, last_dbfile: range.last })?;
+        }
+        Ok(())
+    }
+
+    async fn libraries(&mut self) -> Result<(), CommandError> {
+        let (mut versions, mut states) = (Vec::new(), Vec::new());
+        for library in self.client.list_libraries().await? {
+            let listed = self.client.list_library_versions(library.name.clone()).await?;
+            let (activation, limits) = (listed.activation.unwrap_or_default(), listed.limits.unwrap_or_default());
+            versions.extend(listed.versions);
+            states.push(Line::Library {
+                name: library.name,
+                active_version: activation.active_version,
+                canary_version: activation.canary_version,
+                canary_percent: activation.canary_percent,
+                concurrency: limits.concurrency,
+                cpu_percent: limits.cpu_percent,
+            });
+        }
+        // A version was uploaded after those that it requires.
+        versions.sort_by_key(|library| (library.uploaded_at_ms, library.version));
+        for library in versions {
+            let source = Text(self.client.get_library(library.name.clone(), library.version).await?.source);
+            let unnamed = library.requires.into_iter().filter(|required| required.written == required.name);
+            let pins = unnamed.map(|required| Pin { name: required.name, version: required.version }).collect();
+            let version =
+                library.version.try_into().map_err(|_| CommandError::local("a library's version is too high"))?;
+            self.write(&Line::LibraryVersion {
+                name: library.name,
+                version,
+                source,
+                uploaded_by: library.uploaded_by,
+                pins,
+            })?;
+        }
+        Ok(states.iter().try_for_each(|state| self.write(state))?)
+    }
+
+    async fn keys(&mut self) -> Result<(), CommandError> {
+        let mut pairs = self.client.scan(ScanRequest::default());
+        while let Some(pair) = pairs.try_next().await? {
+            let mut line = pair_to_json(&pair, false);
+            line["type"] = "key".into();
+            self.write(&line)?;
+        }
+        Ok(())
+    }
+
+    async fn databases(&mut self) -> Result<(), CommandError> {
+        let (client, mut request) = (self.client.clone(), SqlListRequest::default());
+        loop {
+            let page = client.list_databases(request.clone()).await?;
+            let mut lines =
+                stream::iter(page.databases).map(|info| database(&client, info)).buffered(DATABASES_AT_ONCE);
+            while let Some(line) = lines.try_next().await? {
+                line.iter().try_for_each(|line| self.write(line))?;
+            }
+            request.page_token = page.next_page_token;
+            if request.page_token.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn schedules(&mut self) -> Result<(), CommandError> {
+        for schedule in self.client.list_schedules().await?.schedules.into_iter().flat_map(|status| status.schedule) {
+            self.write(&Line::Schedule {
+                catch_up: schedule.missed_ticks() == MissedTicks::CatchUp,
+                name: schedule.name,
+                procedure: schedule.procedure,
+                keys: [schedule.key].into_iter().chain(schedule.more_keys).map(Text).collect(),
+                args: schedule.args.into_iter().map(Text).collect(),
+                values: schedule.values.iter().map(to_json).collect(),
+                every_ms: schedule.every_ms,
+                created_by: schedule.created_by,
+            })?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns `None` if the database was removed after it was listed.
+async fn database(client: &Client, info: SqlDatabaseInfo) -> Result<Option<Line>, CommandError> {
+    let (database, mut migration) = (info.database.unwrap_or_default(), info.migration);
+    let exporting = async {
+        loop {
+            let file = client
+                .export_database(SqlExportRequest { database: Some(database.clone()), ..Default::default() })
+                .await?;
+            // If the database was upgraded meanwhile, the number may not belong to the file, and an import would repeat a migration.
+            let now = client.describe_database(database.clone()).await?.info.unwrap_or_default().migration;
+            if std::mem::replace(&mut migration, now) == now {
+                return Ok::<_, ClientError>(file);
+            }
+        }
+    };
+    match exporting.await {
+        Ok(file) => Ok(Some(Line::Database {
+            user: Text(database.user),
+            dbname: database.dbname,
+            dbfile: database.dbfile,
+            migration,
+            file_base64: BASE64_STANDARD.encode(file),
+        })),
+        Err(error) if error.reason() == Some(Reason::DatabaseNotFound) => Ok(None),
+        Err(error) => {
+            Err(CommandError::from(error).map_message(|text| format!("{}: {text}", output::database_name(&database))))
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! The lines that `cirrus export` writes and `cirrus import json` reads, apart from those of keys. docs/export.md describes them.
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+pub(crate) const FORMAT: u32 = 1;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
+pub(crate) enum Line {
+    /// The first line.
+    Begin {
+        format: u32,
+        cluster_id: String,
+        at_ms: u64,
+    },
+    Database {
+        user: Text,
+        dbname: String,
+        dbfile: u32,
+        migration: u64,
+        file_base64: String,
+    },
+    /// The last line.
+    End {},
+    Schema {
+        dbname: String,
+        ddl: String,
+        migrations: Vec<Migration>,
+    },
+    Sphivedb {
+        first_dbfile: u32,
+        last_dbfile: u32,
+    },
+    LibraryVersion {
+        name: String,
+        version: u32,
+        source: Text,
+        uploaded_by: String,
+        pins: Vec<Pin>,
+    },
+    Library {
+        name: String,
+        active_version: u64,
+        canary_version: u64,
+        canary_percent: u32,
+        concurrency: u32,
+        cpu_percent: u32,
+    },
+    Schedule {
+        name: String,
+        procedure: String,
+        keys: Vec<Text>,
+        args: Vec<Text>,
+        values: Vec<Value>,
+        every_ms: u64,
+        catch_up: bool,
+        created_by: String,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Migration {
+    pub(crate) number: u64,
+    pub(crate) sql: String,
+    pub(crate) on_new: bool,
+}
+
+/// The version of a library that a source requires without naming a version.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Pin {
+    pub(crate) name: String,
+    pub(crate) version: u64,
+}
+
+/// Bytes: a string if they are UTF-8, and otherwise `{"base64": …}`, as in a procedure's arguments.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "Written", into = "Written")]
+pub(crate) struct Text(pub(crate) Bytes);
+
+#[derive(Serialize, Deserialize)]
+#[serde(untagged, expecting = "expected text, or an object with the field base64")]
+enum Written {
+    Plain(String),
+    Encoded { base64: String },
+}
+
+impl From<Text> for Written {
+    fn from(Text(bytes): Text) -> Written {
+        String::from_utf8(bytes.to_vec())
+            .map_or_else(|_| Written::Encoded { base64: BASE64_STANDARD.encode(bytes) }, Written::Plain)
+    }
+}
+
+impl TryFrom<Written> for Text {
+    type Error = base64::DecodeError;
+
+    fn try_from(written: Written) -> Result<Text, Self::Error> {
+        match written {
+            Written::Plain(text) => Ok(Text(text.into())),
+            Written::Encoded { base64 } => Ok(Text(BASE64_STANDARD.decode(base64)?.into())),
+        }
+    }
+}

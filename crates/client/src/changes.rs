@@ -1,0 +1,100 @@
+//! Follows the changes of keys and databases. If the node that serves the stream is lost, another one goes on at the same position.
+
+use std::sync::Arc;
+
+use cirrus_proto::v1::follow_request::Start;
+use cirrus_proto::v1::{FollowRequest, FollowResponse, WatchRequest, WatchResponse};
+use tonic::Streaming;
+
+use crate::client::Retry;
+use crate::node::Node;
+use crate::policy::Trouble;
+use crate::request::Route;
+use crate::streams::next_in_time;
+use crate::{Client, ClientError};
+
+const FOLLOW: &str = "/cirrus.v1.Changes/Follow";
+const WATCH: &str = "/cirrus.v1.KeyValue/Watch";
+
+/// An open stream of changes.
+pub struct Changes {
+    client: Client,
+    /// Its `start` is the last position that was received.
+    request: FollowRequest,
+    is_watch: bool,
+    open: Option<(Arc<Node>, Messages)>,
+}
+
+enum Messages {
+    Follow(Streaming<FollowResponse>),
+    Watch(Streaming<WatchResponse>),
+}
+
+impl Client {
+    /// Follows the changes of keys and databases. The stream is established once [`Changes::next`] has returned its first message.
+    pub fn follow(&self, request: FollowRequest) -> Changes {
+        Changes { client: self.clone(), request, is_watch: false, open: None }
+    }
+
+    /// Like [`Client::follow`], for the keys with a prefix.
+    pub fn watch(&self, request: WatchRequest) -> Changes {
+        let WatchRequest { prefix, position, batch_size } = request;
+        let request =
+            FollowRequest { start: Some(Start::Position(position)), prefix, batch_size, ..Default::default() };
+        Changes { is_watch: true, ..self.follow(request) }
+    }
+}
+
+impl Changes {
+    /// Returns the next message, which has no changes if there were none for a second. Returns `None` at the end of a stream with
+    /// `until_now`. Fails if no node serves the stream for as long as the client's timeout; a later call tries again from the same position.
+    pub async fn next(&mut self) -> Result<Option<FollowResponse>, ClientError> {
+        let mut retry: Option<Retry> = None;
+        loop {
+            let (node, messages) = match self.open.take() {
+                Some(open) => self.open.insert(open),
+                None => {
+                    let open = self.open(retry.get_or_insert_with(|| self.client.retry(false, true))).await?;
+                    self.open.insert(open)
+                }
+            };
+            let message = match messages {
+                Messages::Follow(messages) => next_in_time(messages).await,
+                Messages::Watch(messages) => next_in_time(messages).await.map(|message| {
+                    message.map(|WatchResponse { changes, position }| FollowResponse {
+                        changes,
+                        position,
+                        begins_at_ms: 0,
+                    })
+                }),
+            };
+            let trouble = match message {
+                Ok(Some(message)) => {
+                    self.request.start = Some(Start::Position(message.position.clone()));
+                    return Ok(Some(message));
+                }
+                Ok(None) if self.request.until_now => return Ok(None),
+                Ok(None) => Trouble::Lost("the node ended the stream".to_owned()),
+                Err(trouble) => trouble,
+            };
+            let (node, retry) = (Arc::clone(node), retry.get_or_insert_with(|| self.client.retry(false, true)));
+            self.open = None;
+            self.client.recover(retry, Route::Any, &node, trouble).await?;
+        }
+    }
+
+    async fn open(&self, retry: &mut Retry) -> Result<(Arc<Node>, Messages), ClientError> {
+        let FollowRequest { start, prefix, batch_size, .. } = self.request.clone();
+        match start {
+            Some(Start::Position(position)) if self.is_watch => {
+                let opened =
+                    self.client.open_anywhere(retry, WATCH, &WatchRequest { prefix, position, batch_size }).await?;
+                Ok((opened.0, Messages::Watch(opened.1)))
+            }
+            _ => {
+                let (node, messages) = self.client.open_anywhere(retry, FOLLOW, &self.request).await?;
+                Ok((node, Messages::Follow(messages)))
+            }
+        }
+    }
+}

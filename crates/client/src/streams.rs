@@ -1,0 +1,65 @@
+//! Opens streams that any node can serve, and on which the node shows every second or so that it is alive.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{timeout, timeout_at};
+use tonic::{Request, Streaming};
+
+use crate::attempt::{next_message, open_stream};
+use crate::client::Retry;
+use crate::node::Node;
+use crate::policy::Trouble;
+use crate::request::Route;
+use crate::{Client, ClientError};
+
+/// A watcher leaves a node that has been silent for this long.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+impl Client {
+    /// Finds a node that serves a stream.
+    pub(crate) async fn open_anywhere<R, M>(
+        &self,
+        retry: &mut Retry,
+        path: &'static str,
+        request: &R,
+    ) -> Result<(Arc<Node>, Streaming<M>), ClientError>
+    where
+        R: prost::Message + Clone + 'static,
+        M: prost::Message + Default + 'static,
+    {
+        let (limit, mut node) = (self.timeout(), self.router().choose(Route::Any, None));
+        loop {
+            let opening = open_stream(&node, limit, path, Request::new(request.clone()));
+            match timeout_at(retry.deadline, opening).await.unwrap_or(Err(Trouble::TimedOut(limit))) {
+                Ok(messages) => return Ok((node, messages)),
+                Err(trouble) => node = self.recover(retry, Route::Any, &node, trouble).await?,
+            }
+        }
+    }
+
+    /// Runs a long job on some node, and calls `received` with each message. The client's timeout applies to the time between two messages.
+    pub(crate) async fn run_job<R, M>(
+        &self,
+        path: &'static str,
+        request: &R,
+        mut received: impl FnMut(M),
+    ) -> Result<(), ClientError>
+    where
+        R: prost::Message + Clone + 'static,
+        M: prost::Message + Default + 'static,
+    {
+        let (node, mut messages) = self.open_anywhere(&mut self.retry(false, true), path, request).await?;
+        let (limit, broken) = (self.timeout(), |trouble: Trouble| trouble.into_error(node.address(), false));
+        let silent = |_| broken(Trouble::TimedOut(limit));
+        while let Some(message) = timeout(limit, next_message(&mut messages)).await.map_err(silent)?.map_err(broken)? {
+            received(message);
+        }
+        Ok(())
+    }
+}
+
+/// Waits for the next message of a node that is alive.
+pub(crate) async fn next_in_time<M>(messages: &mut Streaming<M>) -> Result<Option<M>, Trouble> {
+    timeout(SILENCE_MAX, next_message(messages)).await.unwrap_or(Err(Trouble::TimedOut(SILENCE_MAX)))
+}

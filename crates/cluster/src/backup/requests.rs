@@ -1,0 +1,204 @@
+//! Operators' requests to begin, schedule, watch and stop backups.
+
+use cirrus_archive::{Archive, normal_url};
+use cirrus_proto::internal::v1::{ArchiveMarker, BackupTarget, RunningBackup, StoredLayout};
+use cirrus_proto::v1::retention::Rule;
+use cirrus_proto::v1::{
+    BackupTargetStatus, CreateBackupRequest, CreateBackupResponse, GetBackupStatusRequest, GetBackupStatusResponse,
+    ScheduleBackupsRequest, ScheduleBackupsResponse, StopBackupsRequest, StopBackupsResponse,
+};
+use cirrus_proto::{Failure, Reason};
+use tokio::time::Instant;
+
+use super::coordinator::until_ms;
+use crate::node::ClusterNode;
+
+/// The archive, and one URL for a single backup.
+pub(crate) const TARGETS_MAX: usize = 2;
+const EVERY_MS_MIN: u64 = 1000;
+
+fn refused(text: impl Into<String>) -> Failure {
+    Failure::new(Reason::ChangeRefused, text)
+}
+
+/// Makes the target's next backup the running one, and returns the event.
+pub(super) fn begin_backup(target: &mut BackupTarget, running: RunningBackup, now_ms: u64) -> String {
+    (target.last_number, target.last_begun_at_ms, target.running) =
+        (target.last_number.saturating_add(1), now_ms, Some(running));
+    let why = if running.automatic { ", since a shard has no copy there" } else { "" };
+    format!("backup {} to {} has begun{why}", target.last_number, target.url)
+}
+
+/// Returns whether a URL is or becomes the archive. Refuses a second single backup.
+fn is_archive(layout: &StoredLayout, url: &str, once: bool) -> Result<bool, Failure> {
+    if layout.archive().map_or(!once, |archive| archive.url == url) {
+        return Ok(true);
+    }
+    match layout.backup_targets().iter().find(|target| !target.is_archive && target.url != url) {
+        Some(BackupTarget { url, .. }) => {
+            Err(refused(format!("a backup to {url} is running: wait, or use `cirrus backup stop {url}`")))
+        }
+        None => Ok(false),
+    }
+}
+
+impl ClusterNode {
+    /// Begins a backup, unless one to this URL is running.
+    ///
+    /// # Errors
+    /// INVALID_FIELD, CHANGE_REFUSED, ARCHIVE_UNAVAILABLE, ARCHIVE_DAMAGED.
+    pub async fn create_backup(
+        &self,
+        request: CreateBackupRequest,
+        deadline: Instant,
+    ) -> Result<CreateBackupResponse, Failure> {
+        let CreateBackupRequest { url, full, once } = request;
+        let url = normal_url(&url)?;
+        self.catch_up(deadline).await?;
+        self.check_has_history()?;
+        self.check_open(None)?;
+        is_archive(&self.layout(), &url, once)?;
+        let silent = |_| Failure::new(Reason::ArchiveUnavailable, format!("{url} does not answer"));
+        let (archive_id, last_number) = tokio::time::timeout_at(deadline, self.claim(&url)).await.map_err(silent)??;
+        let now_ms = self.now_ms();
+        self.change_layout(false, deadline, move |draft| {
+            let is_archive = is_archive(&draft.layout, &url, once)?;
+            let targets = &mut draft.layout.backups_mut().targets;
+            if let Some(other) = targets.iter().find(|target| target.archive_id == archive_id && target.url != url) {
+                return Err(refused(format!(
+                    "{url} is a copy of {}, or the same place, and the cluster writes there",
+                    other.url
+                )));
+            }
+            let known = targets
+                .iter()
+                .position(|target| target.url == url)
+                .map(|position| targets.remove(position))
+                .unwrap_or_default();
+            // If the id has changed, the place was emptied.
+            let known = if known.archive_id == archive_id {
+                known
+            } else {
+                BackupTarget { schedule: known.schedule, ..Default::default() }
+            };
+            let mut target = BackupTarget { archive_id, url: url.clone(), is_archive, ..known };
+            // An automatic backup gives way. It may lack the latest writes, and pruning does not count it.
+            let was_running = target.running.is_some_and(|running| !running.automatic && (running.full || !full));
+            target.last_number = if was_running { target.last_number } else { target.last_number.max(last_number) };
+            let event =
+                (!was_running).then(|| begin_backup(&mut target, RunningBackup { full, automatic: false }, now_ms));
+            let response =
+                CreateBackupResponse { url: url.clone(), number: target.last_number, was_running, is_archive };
+            targets.push(target);
+            draft.events.extend(event);
+            Ok(response)
+        })
+        .await
+    }
+
+    /// Makes a place this cluster's, unless it is already. Returns the archive's id, and the number of its last backup.
+    async fn claim(&self, url: &str) -> Result<(u64, u64), Failure> {
+        let (archive, layout) = (Archive::open(url).await?, self.layout());
+        let (cluster_id, recoveries) = (self.member_of()?.cluster_id.clone(), layout.recoveries());
+        match archive.marker().await? {
+            Some(found) if found.cluster_id != cluster_id => Err(refused(format!(
+                "{url} has the backups of cluster {}: choose an empty place",
+                found.cluster_id.escape_debug()
+            ))),
+            Some(found) if found.recoveries != recoveries => Err(refused(format!(
+                "{url} has this cluster's history from before its recovery: choose an empty place"
+            ))),
+            Some(found) => Ok((found.archive_id, archive.backup_numbers().await?.last().copied().unwrap_or(0))),
+            None => {
+                let origin = layout.backups.as_ref().and_then(|backups| backups.origin.clone());
+                let marker = ArchiveMarker { archive_id: rand::random::<u64>().max(1), cluster_id, recoveries, origin };
+                archive.begin(&marker).await.map(|()| (marker.archive_id, 0))
+            }
+        }
+    }
+
+    /// Returns where the cluster writes, and how far it is.
+    ///
+    /// # Errors
+    /// NOT_READY, DEADLINE_EXCEEDED.
+    pub async fn get_backup_status(
+        &self,
+        _: GetBackupStatusRequest,
+        deadline: Instant,
+    ) -> Result<GetBackupStatusResponse, Failure> {
+        self.catch_up(deadline).await?;
+        let backups = self.layout().backups.clone().unwrap_or_default();
+        let mut targets = Vec::new();
+        for target in backups.targets {
+            let reports = self.archiving_reports(target.archive_id, false).await;
+            let (shards, running) = (reports.shards.values(), target.running.map_or(0, |_| target.last_number));
+            let is_known = reports.shards.len() > self.shard_count() as usize;
+            targets.push(BackupTargetStatus {
+                running,
+                copied_bytes: shards.clone().filter(|_| running != 0).map(|shard| shard.copied_bytes).sum(),
+                total_bytes: shards
+                    .clone()
+                    .filter(|_| running != 0)
+                    .map(|shard| shard.total_bytes.max(shard.copied_bytes))
+                    .sum(),
+                archived_until_ms: shards.filter(|_| is_known).map(until_ms).min().unwrap_or(0),
+                url: target.url,
+                is_archive: target.is_archive,
+                schedule: target.schedule,
+                problems: reports.problems,
+            });
+        }
+        Ok(GetBackupStatusResponse { targets, recent: backups.recent, origin: backups.origin })
+    }
+
+    /// Sets the schedule of the cluster's archive.
+    ///
+    /// # Errors
+    /// INVALID_FIELD; CHANGE_REFUSED if there is no archive.
+    pub async fn schedule_backups(
+        &self,
+        request: ScheduleBackupsRequest,
+        deadline: Instant,
+    ) -> Result<ScheduleBackupsResponse, Failure> {
+        let schedule = request.schedule.unwrap_or_default();
+        if (1..EVERY_MS_MIN).contains(&schedule.every_ms) {
+            return Err(Failure::invalid_field(
+                "every_ms",
+                format!("must be 0 or at least {EVERY_MS_MIN}, not {}", schedule.every_ms),
+            ));
+        }
+        if schedule.keep.is_some_and(|keep| keep.rule == Some(Rule::Backups(0))) {
+            return Err(Failure::invalid_field("keep", "must be at least 1 backup, not 0"));
+        }
+        self.change_layout(false, deadline, move |draft| {
+            let archive = draft.layout.backups_mut().targets.iter_mut().find(|target| target.is_archive);
+            let archive =
+                archive.ok_or_else(|| refused("the cluster has no archive: `cirrus backup create URL` begins one"))?;
+            let has_changed = archive.schedule.replace(schedule) != Some(schedule);
+            draft.events.extend(has_changed.then(|| "an operator has changed the schedule of backups".to_owned()));
+            Ok(ScheduleBackupsResponse {})
+        })
+        .await
+    }
+
+    /// Stops writing to a URL.
+    ///
+    /// # Errors
+    /// INVALID_FIELD, NOT_READY.
+    pub async fn stop_backups(
+        &self,
+        request: StopBackupsRequest,
+        deadline: Instant,
+    ) -> Result<StopBackupsResponse, Failure> {
+        let url = (!request.url.is_empty()).then(|| normal_url(&request.url)).transpose()?;
+        self.change_layout(false, deadline, move |draft| {
+            let targets = &mut draft.layout.backups_mut().targets;
+            let position =
+                targets.iter().position(|target| url.as_ref().map_or(target.is_archive, |url| *url == target.url));
+            let stopped = position.map(|position| targets.remove(position).url);
+            draft.events.extend(stopped.as_ref().map(|url| format!("the cluster no longer writes to {url}")));
+            Ok(StopBackupsResponse { url: stopped.unwrap_or_default() })
+        })
+        .await
+    }
+}

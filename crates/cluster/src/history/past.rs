@@ -1,0 +1,171 @@
+//! Fills excerpts, from a backup for the past and from the shards' leaders for the present, and answers reads of the past.
+
+use cirrus_archive::base_of;
+use cirrus_engine::{View as _, check_key, effect, named_database, restoring};
+use cirrus_evaluator::databases::{database_id, results, statements};
+use cirrus_machine::threads;
+use cirrus_proto::internal::v1::history_request::Kind;
+use cirrus_proto::internal::v1::{LogCursor, ReadState, Table};
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::{
+    HistoryGetRequest, HistoryGetResponse, HistoryQueryRequest, HistoryQueryResponse, Moment, SlotRange,
+};
+use cirrus_proto::{Failure, Reason, time_with_ms};
+use cirrus_sql::{Databases, Request};
+
+use super::changes::pair_of;
+use super::excerpt::Excerpt;
+use super::log_reader::LogReader;
+use crate::node::ClusterNode;
+
+/// A caller's clock may be this far ahead.
+const FUTURE_MS_MAX: u64 = 2000;
+/// Other tasks get the thread after this many pairs.
+const PAIRS_IN_A_TURN: usize = 1000;
+
+impl ClusterNode {
+    /// Returns a key's value at a past moment.
+    ///
+    /// # Errors
+    /// INVALID_FIELD, HISTORY_PURGED, ARCHIVE_UNAVAILABLE, ARCHIVE_DAMAGED, NO_LEADER.
+    pub async fn get_past(&self, request: HistoryGetRequest) -> Result<HistoryGetResponse, Failure> {
+        let (key, moment) = (request.key, self.checked_moment(request.moment)?);
+        check_key(&key, &self.limits())?;
+        let mut excerpt =
+            Excerpt::of_one(routing_key(&key), SlotRange::of_key(&key), moment, (Table::Data, vec![key.to_vec()]));
+        self.read_past(&mut excerpt).await?;
+        let Some(stored) = excerpt.data(routing_key(&key))?.get(Table::Data, &key)? else {
+            return Ok(HistoryGetResponse::default());
+        };
+        let value = restoring::value_of(&effect::put(Table::Data, key.clone(), stored))?;
+        let live = value.filter(|value| value.expires_at_ms == 0 || value.expires_at_ms > moment.at_ms);
+        Ok(HistoryGetResponse { pair: live.map(|value| pair_of(key, value)) })
+    }
+
+    /// Runs a query on a database as it was at a past moment, with the schema that it had then.
+    ///
+    /// # Errors
+    /// Like [`ClusterNode::get_past`], and the query's own errors.
+    pub async fn query_past(&self, request: HistoryQueryRequest) -> Result<HistoryQueryResponse, Failure> {
+        let (id, moment) =
+            (database_id(named_database(request.database.as_ref())?), self.checked_moment(request.moment)?);
+        id.check(self.sql_limits())?;
+        cirrus_engine::statements(&request.statements, &self.limits())?;
+        let (statements, limits) = (statements(&request.statements, false)?, *self.sql_limits());
+        let only = (Table::Sql, cirrus_sql::prefixes_of(&id).into());
+        let mut excerpt = Excerpt::of_one(&id.user, SlotRange::of_user(&id.user), moment, only);
+        self.read_past(&mut excerpt).await?;
+        let query = move || {
+            Databases::new(limits)?.query(excerpt.data(&id.user)?, moment.at_ms, Request::new(&id, &statements))
+        };
+        Ok(HistoryQueryResponse { results: results(threads::spawn_blocking(query).await.map_err(Failure::internal)??) })
+    }
+
+    /// Refuses a moment in the future, which is most likely a time in the wrong zone.
+    pub(super) fn checked_moment(&self, moment: Option<Moment>) -> Result<Moment, Failure> {
+        let (moment, now_ms) = (moment.ok_or_else(|| Failure::invalid_field("moment", "must be set"))?, self.now_ms());
+        if moment.at_ms > now_ms + FUTURE_MS_MAX {
+            let problem = format!("{} is in the future: it is {}", time_with_ms(moment.at_ms), time_with_ms(now_ms));
+            return Err(Failure::invalid_field("moment", problem));
+        }
+        Ok(moment)
+    }
+
+    /// Fills an excerpt from the last backup before its moments.
+    pub(super) async fn read_past(&self, excerpt: &mut Excerpt) -> Result<(), Failure> {
+        self.check_has_history()?;
+        let no_archive =
+            || Failure::new(Reason::HistoryPurged, "the cluster has no archive: `cirrus backup create URL` begins one");
+        let archive = self.archiver(self.layout().archive().ok_or_else(no_archive)?).checked().await?;
+        for (base, start) in
+            archive.manifest_until(excerpt.earliest_ms()).await?.shards.iter().map(base_of).collect::<Vec<_>>()
+        {
+            if excerpt.owners_in(start.slots).is_empty() {
+                continue;
+            }
+            for chunk in &base.chunks {
+                let pairs = if excerpt.may_need(chunk) { archive.read_chunk(&base, chunk).await? } else { continue };
+                for pairs in pairs.chunks(PAIRS_IN_A_TURN) {
+                    excerpt.apply(pairs, None, &start)?;
+                    tokio::task::yield_now().await;
+                }
+            }
+            self.replay(excerpt, vec![start]).await?;
+        }
+        Ok(())
+    }
+
+    /// Fills an excerpt of whole users, whose moments must lie after everything. Returns the cursors from which [`Self::replay`] goes on.
+    pub(super) async fn read_present(&self, excerpt: &mut Excerpt) -> Result<Vec<LogCursor>, Failure> {
+        let starts = self.log_ends(|slots| !excerpt.owners_in(Some(slots)).is_empty()).await?;
+        for (start, table) in
+            starts.iter().flat_map(|start| [(*start, Table::Data), (*start, Table::Sql)]).collect::<Vec<_>>()
+        {
+            let (users, with_pages) = (excerpt.owners_in(start.slots), excerpt.with_pages);
+            let mut next_key = Some(bytes::Bytes::new());
+            while let Some(key) = next_key {
+                let request = ReadState { table: table.into(), start: key, users: users.clone(), with_pages };
+                let answer = self.ask_leader(start.shard_id, Kind::ReadState(request)).await?;
+                if answer.position.and_then(|position| position.slots) != start.slots {
+                    return Err(Failure::new(
+                        Reason::NotReady,
+                        format!("shard {} was split meanwhile: try again", start.shard_id),
+                    ));
+                }
+                let page = answer.page.unwrap_or_default();
+                excerpt.apply(&page.pairs, None, &start)?;
+                next_key = page.next_key;
+            }
+        }
+        self.replay(excerpt, starts).await
+    }
+
+    /// Whether a cursor is at a gap in the archive that began after a time.
+    async fn is_gap_after(&self, at_ms: u64, cursor: &LogCursor) -> Result<bool, Failure> {
+        let Some(archiver) = self.layout().archive().map(|target| self.archiver(target)) else { return Ok(false) };
+        let end = archiver.checked().await?.end().await?.unwrap_or_default();
+        Ok(end.before_gap(cursor.shard_id, cursor.index).is_some_and(|before| at_ms <= before.until_ms))
+    }
+
+    /// Applies the log after these cursors, through splits, up to the excerpt's moments or to all acknowledged changes. Returns the new
+    /// cursors.
+    pub(super) async fn replay(
+        &self,
+        excerpt: &mut Excerpt,
+        mut cursors: Vec<LogCursor>,
+    ) -> Result<Vec<LogCursor>, Failure> {
+        let (mut reader, mut reached) = (LogReader::default(), Vec::new());
+        while let Some(mut cursor) = cursors.pop() {
+            if excerpt.owners_in(cursor.slots).is_empty() {
+                continue;
+            }
+            let last_index = self.log_end(cursor.shard_id).await?.index;
+            'shard: while cursor.index < last_index && !excerpt.owners_in(cursor.slots).is_empty() {
+                let segment = match reader.read(self, &cursor, 0).await {
+                    Err(failure)
+                        if failure.reason == Reason::HistoryPurged
+                            && self.is_gap_after(excerpt.latest_ms(), &cursor).await? =>
+                    {
+                        break;
+                    }
+                    other => other?,
+                };
+                for entry in &segment.entries {
+                    for command in entry.commands(cursor.shard_id) {
+                        if excerpt.ends_before(&command) {
+                            break 'shard;
+                        }
+                        excerpt.apply(command.effects, Some(&command), &cursor)?;
+                    }
+                    cursors.extend(cursor.pass(entry));
+                }
+                cursor.finish(&segment);
+                if segment.last_index == segment.after_index {
+                    self.await_log(&cursor).await?;
+                }
+            }
+            reached.push(cursor);
+        }
+        Ok(reached)
+    }
+}

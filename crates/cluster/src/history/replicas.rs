@@ -1,0 +1,272 @@
+//! Asks replicas about their logs and states, and answers such requests.
+
+use std::collections::HashSet;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_engine::effect;
+use cirrus_evaluator::catalog::CATALOG_SHARD;
+use cirrus_machine::threads;
+use cirrus_proto::internal::v1::history_request::Kind;
+use cirrus_proto::internal::v1::{
+    Blank, ExecuteRequest, HistoryAnswer, HistoryRequest, LogCursor, LogSegment, ReadState, StatePage, Table,
+    execute_request, execute_response,
+};
+use cirrus_proto::v1::SlotRange;
+use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_replication::Shard;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::excerpt::owner_of;
+use super::position::check_cursor;
+use crate::node::ClusterNode;
+use crate::routing::Route;
+
+/// Time limit for one request to a replica.
+pub(crate) const REQUEST_BOUND: Duration = Duration::from_secs(10);
+/// How long a replica waits for new entries before it answers that there are none.
+const AWAIT_BOUND: Duration = Duration::from_secs(2);
+/// A page ends once this many bytes were looked at. Each pair counts as a little more than its size.
+const PAGE_BYTES: usize = 4 << 20;
+const PAIR_BYTES: usize = 64;
+const MAP_POLL: Duration = Duration::from_millis(20);
+
+impl ClusterNode {
+    /// Answers another node's request about this node's replicas.
+    ///
+    /// # Errors
+    /// NO_LEADER or NOT_LEADER if another replica must answer; HISTORY_PURGED; those of a recovery.
+    pub async fn answer_history(
+        &self,
+        shard_id: u32,
+        request: HistoryRequest,
+        deadline: Instant,
+    ) -> Result<HistoryAnswer, Failure> {
+        self.check_has_history()?;
+        let replica = || self.replication.shard(shard_id).ok_or_else(|| self.elsewhere(shard_id));
+        let mut answer = HistoryAnswer::default();
+        match request.kind.ok_or_else(|| Failure::invalid_field("kind", "one must be set"))? {
+            Kind::ReadLog(cursor) => {
+                check_cursor(&cursor)?;
+                let shard = replica()?;
+                let segment = self.in_turn(async move { shard.read_log(cursor).await }).await?;
+                if segment.last_index == cursor.index {
+                    self.check_follows_leader(&*replica()?)?;
+                }
+                answer.segment = Some(segment);
+            }
+            Kind::AwaitLog(index) => answer.position = Some(self.await_entry(&*replica()?, index, deadline).await?),
+            Kind::LogEnd(_) => answer.position = Some(self.own_log_end(&*replica()?, deadline).await?),
+            Kind::LogStart(_) => {
+                let shard = replica()?;
+                self.check_follows_leader(&shard)?;
+                answer.position = Some(self.with_slots(shard.first_position().await?));
+            }
+            Kind::ReadState(request) => {
+                let shard = replica()?;
+                shard.read_barrier(deadline).await?;
+                answer.page = Some(self.in_turn(read_page(shard.clone(), request)).await?.0);
+                answer.position = Some(self.with_slots(shard.position()));
+            }
+            Kind::DescribeArchiving(with_bases) => answer.archiving = self.describe_archiving(with_bases),
+            Kind::DescribeNode(_) => {
+                let layout = self.layout();
+                (answer.recoveries, answer.restore_token) = (layout.recoveries(), layout.restore_token());
+                answer.survivors = self.replication.shards().values().map(|shard| shard.survivor()).collect();
+            }
+            Kind::ForceMembers(members) => self.force_members(shard_id, members).await?,
+            Kind::GiveUp(lost) => self.give_up(&lost.node_ids, deadline).await?,
+        }
+        Ok(answer)
+    }
+
+    /// Limits the number of concurrent reads. Each runs in a task of its own: a watcher's future is not polled while its client does not
+    /// read, and would keep its turn.
+    async fn in_turn<T: Send + 'static>(
+        &self,
+        reading: impl Future<Output = Result<T, Failure>> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let (turns, mut task) = (self.history_reads.clone(), JoinSet::new());
+        task.spawn(async move {
+            let _turn = turns.acquire().await;
+            reading.await
+        });
+        task.join_next().await.ok_or_else(|| Failure::internal("a read has vanished"))?.map_err(Failure::internal)?
+    }
+
+    /// Checks that all nodes know the requests and commands that concern the history.
+    pub(crate) fn check_has_history(&self) -> Result<(), Failure> {
+        self.check_speaks_for_cluster()?;
+        self.member_of()?;
+        let checked = self.check_feature_level(feature_level::LAYOUT);
+        // A new node learns the level from its replica of the catalog.
+        let is_new = || !self.members().contains_key(&self.config.node_id);
+        checked.map_err(|failure| {
+            if is_new() { Failure::new(Reason::NotReady, "this node does not have the catalog yet") } else { failure }
+        })
+    }
+
+    /// A replica that is cut off, or is still being filled, must not make a reader believe that nothing changes.
+    fn check_follows_leader(&self, shard: &Shard) -> Result<(), Failure> {
+        let follows = shard.leader().borrow().leader.is_some() && shard.is_established();
+        if follows { Ok(()) } else { Err(self.elsewhere(shard.id())) }
+    }
+
+    async fn await_entry(&self, shard: &Shard, after_index: u64, deadline: Instant) -> Result<LogCursor, Failure> {
+        if shard.position().index <= after_index {
+            self.check_follows_leader(shard)?;
+            let until = deadline.min(Instant::now() + AWAIT_BOUND);
+            // The wait only fails early if the group has stopped.
+            if shard.wait_applied(after_index.saturating_add(1), until).await.is_err()
+                && Instant::now() + MAP_POLL < until
+            {
+                return Err(self.elsewhere(shard.id()));
+            }
+        }
+        Ok(shard.position())
+    }
+
+    /// Returns a position after all changes that a shard has acknowledged. This node must lead it.
+    pub(crate) async fn own_log_end(&self, shard: &Shard, deadline: Instant) -> Result<LogCursor, Failure> {
+        shard.read_barrier(deadline).await?;
+        Ok(self.with_slots(shard.position()))
+    }
+
+    /// Gives the position of a shard that was never split its first slots.
+    pub(crate) fn with_slots(&self, position: LogCursor) -> LogCursor {
+        let first_count = self.membership.get().map_or(0, |cluster| cluster.first_shard_count);
+        let is_first = position.shard_id != CATALOG_SHARD && position.shard_id <= first_count;
+        let first = || is_first.then(|| SlotRange::at_founding(position.shard_id, first_count));
+        LogCursor { slots: position.slots.or_else(first), ..position }
+    }
+
+    /// Asks the node at an address, which may be this one.
+    pub(crate) async fn ask_node(
+        &self,
+        address: &str,
+        shard_id: u32,
+        kind: Kind,
+        deadline: Instant,
+    ) -> Result<HistoryAnswer, Failure> {
+        let request = HistoryRequest { kind: Some(kind) };
+        if address == self.config.address {
+            return Box::pin(self.answer_history(shard_id, request, deadline)).await;
+        }
+        let request = ExecuteRequest { shard_id, kind: Some(execute_request::Kind::History(request)) };
+        match self.forwarder.execute(address, request, deadline).await {
+            Ok(response) => match response.kind {
+                Some(execute_response::Kind::History(answer)) => Ok(answer),
+                _ => Err(Failure::internal(format!("{address} answered with something else"))),
+            },
+            // All these requests may be repeated.
+            Err(failure) if failure.reason == Reason::OutcomeUnknown => {
+                Err(Failure { reason: Reason::NoLeader, ..failure })
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Asks a shard's leader, and waits for one during an election.
+    pub(crate) async fn ask_leader(&self, shard_id: u32, kind: Kind) -> Result<HistoryAnswer, Failure> {
+        let deadline = Instant::now() + REQUEST_BOUND;
+        loop {
+            let address = match self.route(shard_id, deadline, true, Shard::leads).await? {
+                Route::Here(_) => self.config.address.clone(),
+                Route::Leader(address) => address,
+            };
+            match self.ask_node(&address, shard_id, kind.clone(), deadline).await {
+                Ok(answer) => return Ok(answer),
+                Err(failure) => self.pause_before_retry(shard_id, failure, deadline, true).await?,
+            }
+        }
+    }
+
+    /// Asks this node's replica, the leader and the other voters in turn, until one can answer.
+    pub(crate) async fn ask_replicas(&self, shard_id: u32, kind: Kind) -> Result<HistoryAnswer, Failure> {
+        let ask = |address: String| {
+            let kind = kind.clone();
+            async move { self.ask_node(&address, shard_id, kind, Instant::now() + REQUEST_BOUND / 2).await }
+        };
+        let mut failure = match ask(self.config.address.clone()).await {
+            Ok(answer) => return Ok(answer),
+            Err(failure) => failure,
+        };
+        let leader = self.leader_of(shard_id).leader;
+        let voters = self.layout().shards.get(&shard_id).map(|shard| shard.voters.clone()).unwrap_or_default();
+        let mut asked = HashSet::from([self.config.node_id]);
+        for node_id in leader.iter().map(|node| node.node_id).chain(voters).collect::<Vec<_>>() {
+            let is_next = asked.insert(node_id) && self.replication.is_connected(node_id);
+            let known =
+                || leader.clone().filter(|node| node.node_id == node_id).or_else(|| self.members().remove(&node_id));
+            let Some(node) = is_next.then(known).flatten() else { continue };
+            match ask(self.replication.latest_address(&node)).await {
+                Ok(answer) => return Ok(answer),
+                Err(next) if failure.reason != Reason::HistoryPurged => failure = next,
+                Err(_) => {}
+            }
+        }
+        Err(failure)
+    }
+
+    /// Returns the next entries after a cursor from some replica.
+    pub(crate) async fn read_replicas(&self, cursor: &LogCursor) -> Result<LogSegment, Failure> {
+        Ok(self.ask_replicas(cursor.shard_id, Kind::ReadLog(*cursor)).await?.segment.unwrap_or_default())
+    }
+
+    /// Waits for a moment for entries after a cursor. Returns whether there are any.
+    pub(crate) async fn await_log(&self, cursor: &LogCursor) -> Result<bool, Failure> {
+        let answer = self.ask_replicas(cursor.shard_id, Kind::AwaitLog(cursor.index)).await?;
+        Ok(answer.position.is_some_and(|position| position.index > cursor.index))
+    }
+
+    /// Returns a position after all changes that a shard has acknowledged.
+    pub(crate) async fn log_end(&self, shard_id: u32) -> Result<LogCursor, Failure> {
+        Ok(self.ask_leader(shard_id, Kind::LogEnd(Blank {})).await?.position.unwrap_or_default())
+    }
+
+    /// Returns such positions for the data shards whose slots are wanted. Each of these slots is in exactly one of them.
+    pub(crate) async fn log_ends(&self, is_wanted: impl Fn(SlotRange) -> bool) -> Result<Vec<LogCursor>, Failure> {
+        let deadline = Instant::now() + REQUEST_BOUND;
+        while Instant::now() < deadline {
+            let shards: Vec<(u32, SlotRange)> =
+                self.shard_map()?.shards().filter(|(_, slots)| is_wanted(*slots)).collect();
+            let asked: Vec<_> = shards.iter().map(|(shard_id, _)| self.log_end(*shard_id)).collect();
+            let ends = futures::future::try_join_all(asked).await?;
+            if ends.iter().zip(&shards).all(|(end, (_, slots))| end.slots == Some(*slots)) {
+                return Ok(ends);
+            }
+            tokio::time::sleep(MAP_POLL).await;
+        }
+        Err(Failure::new(Reason::NotReady, "this node has not learned of a split yet"))
+    }
+}
+
+/// Reads one page from a snapshot of a replica's state. Also returns the number of bytes that were looked at.
+pub(crate) async fn read_page(shard: Arc<Shard>, request: ReadState) -> Result<(StatePage, usize), Failure> {
+    let pinned = shard.state().pin();
+    let reading = threads::spawn_blocking(move || {
+        let (snapshot, table) = (pinned.snapshot()?, request.table());
+        let users: HashSet<&[u8]> = request.users.iter().map(|user| &user[..]).collect();
+        let mut page = StatePage { index: snapshot.applied()?.log_id.map_or(0, |id| id.index), ..StatePage::default() };
+        let mut bytes = 0;
+        snapshot.scan_once(table, &request.start, &mut |key, value| {
+            if bytes >= PAGE_BYTES {
+                page.next_key = Some(Bytes::copy_from_slice(key));
+                return ControlFlow::Break(());
+            }
+            bytes += key.len() + value.len() + PAIR_BYTES;
+            match (!users.is_empty()).then(|| owner_of(table, key, request.with_pages)) {
+                // Whatever has no owner comes after everything that has one.
+                Some(None) if table == Table::Sql => return ControlFlow::Break(()),
+                Some(owner) if !owner.as_ref().is_some_and(|owner| users.contains(&owner[..])) => {}
+                _ => page.pairs.push(effect::put(table, Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))),
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok::<_, cirrus_storage::StorageError>((page, bytes))
+    });
+    reading.await.map_err(Failure::internal)?.map_err(Failure::internal)
+}

@@ -1,0 +1,68 @@
+//! Writes restored values: those of a whole cluster with their old versions, and those of one user with new ones.
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::{Effect, Table};
+use cirrus_proto::routing::{routing_key, slot};
+use cirrus_proto::{Failure, Reason};
+
+use crate::encoding::decode_value;
+use crate::head::Guard;
+use crate::{Transaction, Value, effect};
+
+/// Maximum size of the keys and values that the restore of one user changes. They must fit into one log entry.
+pub const USER_KEY_BYTES_MAX: usize = 16 << 20;
+
+/// Returns the value that an effect stores in `TABLE_DATA`; `None` if it removes the key.
+pub fn value_of(effect: &Effect) -> Result<Option<Value>, Failure> {
+    effect::value_after(effect).cloned().map(decode_value).transpose()
+}
+
+/// Repeats an effect of another cluster. No limit applies, since that cluster may have had higher ones.
+pub fn load(effect: &Effect, tx: &mut Transaction<'_>) -> Result<(), Failure> {
+    let (key, stored) = (effect.key.clone(), effect::value_after(effect).cloned());
+    if effect.table() == Table::Data {
+        let (version, expires_at_ms) = value_of(effect)?.map_or((0, 0), |value| (value.version, value.expires_at_ms));
+        let replaced = if tx.head().expiring_values == 0 { None } else { tx.stored(&key)? };
+        tx.move_expiry(&key, replaced.map_or(0, |value| value.expires_at_ms), expires_at_ms);
+        continue_above(version, tx)?;
+    }
+    tx.write_unlimited(effect.table(), key, stored);
+    Ok(())
+}
+
+/// Makes all later versions higher than this one.
+pub fn continue_above(version: u64, tx: &mut Transaction<'_>) -> Result<(), Failure> {
+    if version > u64::MAX >> 2 {
+        return Err(Failure::invalid_field("version", format!("{version} is higher than any cluster has counted")));
+    }
+    let head = tx.head_mut();
+    head.revision = head.revision.max(version);
+    Ok(())
+}
+
+/// Makes the leader notice changes in a user's slot, until [`publish`] is called with the same token. Replaces an earlier guard.
+pub fn guard(user_key: &[u8], token: u64, creations_only: bool, tx: &mut Transaction<'_>) {
+    tx.head_mut().guard = Some(Guard { token, slot: slot(user_key), creations_only });
+}
+
+/// Gives a user's keys the contents of these effects, and leaves those that have them already. Fails with `CONDITION_FAILED` if the guard
+/// is gone: the caller's list of keys may then be incomplete.
+pub fn publish(user: &[u8], token: u64, keys: &[Effect], tx: &mut Transaction<'_>) -> Result<(), Failure> {
+    if tx.head_mut().guard.take().is_none_or(|guard| guard.token != token) {
+        return Err(Failure::new(Reason::ConditionFailed, "the user's data has changed in the meantime"));
+    }
+    tx.raise_limits(2 * USER_KEY_BYTES_MAX);
+    for effect in keys {
+        if routing_key(&effect.key) != user {
+            return Err(Failure::invalid_field("keys", "must all have the user as their routing key"));
+        }
+        match (value_of(effect)?.filter(|value| tx.is_live(value)), tx.get(&effect.key)?) {
+            (Some(restored), Some(present)) if restored.has_contents_of(&present) => {}
+            (Some(Value { value, expires_at_ms, flags, .. }), _) => {
+                tx.put(Bytes::clone(&effect.key), value, expires_at_ms, flags)?;
+            }
+            (None, _) => drop(tx.delete(&effect.key)?),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,100 @@
+//! The commands that restore a whole cluster, or one user.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use cirrus_engine::{Transaction, effect, named_database, restoring, schedules};
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::restore_user::Step;
+use cirrus_proto::internal::v1::{Done, Effect, Load, RestoreUser, SweepOutcome, Table, reply};
+use cirrus_proto::routing::key_of_user;
+use cirrus_proto::v1::{SlotRange, SqlDatabase};
+
+use super::ShardEvaluator;
+use crate::catalog::is_definition;
+use crate::databases::database_id;
+
+/// Maximum number of keys that one command clears.
+const CLEARED_MAX: usize = 1000;
+
+/// Whether a restore may write this key to a shard with these slots. Everything else belongs to the cluster that is being filled.
+fn may_load(table: Table, key: &[u8], slots: Option<SlotRange>) -> bool {
+    match (table, slots) {
+        (Table::Sessions, _) => true,
+        (Table::Catalog, None) => is_definition(key),
+        (Table::Data, Some(slots)) => slots.has_key(key),
+        (Table::Sql, Some(slots)) => cirrus_sql::slot_of_key(key).is_some_and(|slot| slots.covers(slot)),
+        (Table::Meta, Some(_)) => schedules::name_of_progress(key).is_some(),
+        _ => false,
+    }
+}
+
+pub(super) fn load(command: &Load, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
+    if command.clear {
+        return clear(command.slots, transaction).map(reply::Kind::Sweep);
+    }
+    for effect in &command.effects {
+        if !may_load(effect.table(), &effect.key, command.slots) {
+            return Err(Failure::invalid_field(
+                "effects",
+                format!("a key in {:?} does not belong to this shard", effect.table()),
+            ));
+        }
+        restoring::load(effect, transaction)?;
+    }
+    restoring::continue_above(command.revision, transaction)?;
+    Ok(reply::Kind::Done(Done {}))
+}
+
+fn clear(slots: Option<SlotRange>, transaction: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
+    let mut deletions: Vec<Effect> = Vec::new();
+    for table in [Table::Catalog, Table::Data, Table::Sql, Table::Sessions, Table::Meta] {
+        transaction.scan_table(table, &[], None, &mut |key, _| {
+            if deletions.len() == CLEARED_MAX {
+                return ControlFlow::Break(());
+            }
+            deletions.extend(may_load(table, key, slots).then(|| effect::delete(table, Bytes::copy_from_slice(key))));
+            ControlFlow::Continue(())
+        })?;
+    }
+    deletions.iter().try_for_each(|deletion| restoring::load(deletion, transaction))?;
+    Ok(SweepOutcome { removed: deletions.len() as u32, more: deletions.len() == CLEARED_MAX })
+}
+
+impl ShardEvaluator {
+    pub(super) fn restore_user(
+        &mut self,
+        command: &RestoreUser,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<reply::Kind, Failure> {
+        let RestoreUser { user, token, step } = command;
+        let own = |database: &Option<SqlDatabase>| match named_database(database.as_ref())? {
+            database if database.user == user => Ok(database_id(database)),
+            _ => Err(Failure::invalid_field("database", "must belong to the user")),
+        };
+        match step.as_ref().ok_or_else(|| Failure::invalid_field("step", "one must be set"))? {
+            Step::Stage(part) => {
+                self.sql.databases()?.stage(
+                    transaction,
+                    (&own(&part.database)?, *token),
+                    part.first_page,
+                    &part.pages,
+                )?;
+            }
+            Step::GuardCreationsOnly(creations_only) => {
+                restoring::guard(&key_of_user(user), *token, *creations_only, transaction)
+            }
+            Step::Publish(restored) => {
+                restoring::publish(user, *token, &restored.keys, transaction)?;
+                for database in &restored.databases {
+                    self.sql.databases()?.switch(
+                        transaction,
+                        (&own(&database.database)?, *token),
+                        database.entry.as_ref(),
+                    )?;
+                }
+            }
+        }
+        Ok(reply::Kind::Done(Done {}))
+    }
+}

@@ -1,0 +1,91 @@
+//! Converts changes to JSON, for the command line and HTTP.
+
+use std::fmt::Write as _;
+
+use serde_json::{Map, Value, json};
+
+use crate::json::{insert_bytes, pair_to_json};
+use crate::v1::{Cause, Change, ChangedDatabase, ChangedKey, RequestId};
+
+impl Cause {
+    /// Returns the name for people and JSON, such as "put" or "sql_import".
+    pub fn name(self) -> String {
+        self.as_str_name().trim_start_matches("CAUSE_").to_lowercase()
+    }
+}
+
+impl RequestId {
+    /// Formats the id as "0a1b…/7": the client's id in hexadecimal, then the sequence number.
+    pub fn to_text(&self) -> String {
+        let mut text = String::new();
+        for byte in &self.client_id {
+            // Writing to a string cannot fail.
+            let _ = write!(text, "{byte:02x}");
+        }
+        format!("{text}/{}", self.sequence)
+    }
+
+    /// Reads the format of [`RequestId::to_text`].
+    pub fn from_text(text: &str) -> Option<RequestId> {
+        let (client, sequence) = text.split_once('/').filter(|(client, _)| !client.is_empty())?;
+        let digit = |byte: &u8| char::from(*byte).to_digit(16);
+        let byte = |pair: &[u8]| u8::try_from(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?).ok();
+        let client_id = client.as_bytes().chunks(2).map(byte).collect::<Option<_>>()?;
+        Some(RequestId { client_id, sequence: sequence.parse().ok()?, ..RequestId::default() })
+    }
+}
+
+/// Converts a change to the JSON object that docs/history.md describes.
+pub fn change_to_json(change: &Change) -> Value {
+    let (address, is_call) = (change.address.unwrap_or_default(), !change.procedure.is_empty());
+    json!({
+        "at_ms": change.at_ms,
+        "shard": address.shard_id,
+        "index": address.index,
+        "number": address.number,
+        "cause": change.cause().name(),
+        "caller": change.caller,
+        "procedure": is_call.then_some(&change.procedure),
+        "library_version": is_call.then_some(change.library_version),
+        "request_id": change.request_id.as_ref().map(RequestId::to_text),
+        "keys": change.keys.iter().map(key_to_json).collect::<Value>(),
+        "databases": change.databases.iter().map(database_to_json).collect::<Value>(),
+    })
+}
+
+fn key_to_json(changed: &ChangedKey) -> Value {
+    let mut object = match &changed.pair {
+        Some(pair) if !changed.removed => pair_to_json(pair, false),
+        pair => {
+            let mut object = Map::new();
+            insert_bytes(&mut object, "key", pair.as_ref().map_or(&[], |pair| &pair.key));
+            object.into()
+        }
+    };
+    object["removed"] = changed.removed.into();
+    object
+}
+
+fn database_to_json(changed: &ChangedDatabase) -> Value {
+    let (database, mut object) = (changed.database.clone().unwrap_or_default(), Map::new());
+    insert_bytes(&mut object, "user", &database.user);
+    object.insert("dbname".to_owned(), database.dbname.into());
+    object.insert("dbfile".to_owned(), database.dbfile.into());
+    object.insert("removed".to_owned(), changed.removed.into());
+    object.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_id_reads_as_hexadecimal_and_a_number() {
+        let id = RequestId { client_id: vec![0x0a, 0xff].into(), sequence: 7, ..RequestId::default() };
+        assert_eq!(id.to_text(), "0aff/7");
+        assert_eq!(RequestId::from_text("0aFF/7"), Some(id));
+        for wrong in ["0aff", "/7", "0af/7", "+a/7", "ä/7", "0a/x"] {
+            assert_eq!(RequestId::from_text(wrong), None, "{wrong}");
+        }
+    }
+}

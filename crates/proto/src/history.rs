@@ -1,0 +1,193 @@
+//! The rules that all readers of a shard's history share: which commands an entry holds, where a split leads, and what a moment includes.
+
+use crate::internal::v1::{ArchiveEnd, ArchiveGap, BackupTarget, ShardEnd, StoredLayout};
+use crate::internal::v1::{CommandRecord, Effect, LogCursor, LogSegment, LoggedProposal, StoredBackups, StoredFence};
+use crate::v1::{ChangeAddress, Moment, SlotRange};
+
+/// A command in a shard's log.
+#[derive(Clone, Copy, Debug)]
+pub struct LoggedCommand<'e> {
+    /// Its place.
+    pub address: ChangeAddress,
+    /// Its time on the shard's clock, in Unix milliseconds.
+    pub at_ms: u64,
+    /// Where it came from.
+    pub record: &'e CommandRecord,
+    /// What it changed.
+    pub effects: &'e [Effect],
+}
+
+impl LoggedProposal {
+    /// Returns the entry's commands, in order.
+    pub fn commands(&self, shard_id: u32) -> impl Iterator<Item = LoggedCommand<'_>> {
+        self.proposal.iter().flat_map(move |proposal| {
+            let mut rest = &proposal.effects[..];
+            proposal.commands.iter().zip(0..).map(move |(record, number)| {
+                let effects;
+                (effects, rest) = rest.split_at((record.effect_count as usize).min(rest.len()));
+                let address = ChangeAddress { shard_id, index: self.index, number };
+                LoggedCommand { address, at_ms: proposal.clock_ms, record, effects }
+            })
+        })
+    }
+}
+
+impl LogSegment {
+    /// Returns a segment without entries, which begins and ends at a cursor.
+    pub fn empty_at(cursor: &LogCursor) -> LogSegment {
+        let LogCursor { shard_id, index, fence, clock_ms, .. } = *cursor;
+        LogSegment { shard_id, after_index: index, last_index: index, fence, clock_ms, entries: Vec::new() }
+    }
+
+    /// Adds the entries of another segment that come after this one's. The other segment must not begin after this one's end.
+    pub fn append(&mut self, next: LogSegment) {
+        if next.last_index > self.last_index {
+            self.entries.extend(next.entries.into_iter().filter(|entry| entry.index > self.last_index));
+            (self.last_index, self.fence) = (next.last_index, next.fence);
+            self.clock_ms = self.clock_ms.max(next.clock_ms);
+        }
+    }
+
+    /// Whether one of the entries splits the shard.
+    pub fn has_split(&self) -> bool {
+        self.entries.iter().flat_map(|entry| &entry.proposal).any(|proposal| proposal.new_shard_head.is_some())
+    }
+}
+
+impl LogCursor {
+    /// Whether the reader follows this slot here.
+    pub fn follows(&self, slot: SlotRange) -> bool {
+        self.slots.is_some_and(|slots| slots.covers(slot))
+    }
+
+    /// Moves the cursor into an entry, after some of its commands.
+    pub fn enter(&mut self, entry: &LoggedProposal, commands_read: u32) {
+        let Some(proposal) = &entry.proposal else { return };
+        self.fence = Some(StoredFence { term: proposal.term, sequence: proposal.sequence.saturating_sub(1) });
+        (self.index, self.commands_read) = (entry.index.saturating_sub(1), commands_read);
+    }
+
+    /// Moves the cursor past an entry. If the entry gives some of the followed slots to a new shard, returns the cursor for these.
+    pub fn pass(&mut self, entry: &LoggedProposal) -> Option<LogCursor> {
+        let proposal = entry.proposal.as_ref()?;
+        self.fence = Some(StoredFence { term: proposal.term, sequence: proposal.sequence });
+        (self.index, self.commands_read) = (entry.index, 0);
+        self.clock_ms = self.clock_ms.max(proposal.clock_ms);
+        let kept = proposal.own_slots.filter(|_| proposal.new_shard_head.is_some())?;
+        let slots = self.slots.as_mut().filter(|slots| slots.last > kept.last)?;
+        let given = SlotRange { first: kept.last + 1, last: std::mem::replace(&mut slots.last, kept.last) };
+        Some(LogCursor { shard_id: kept.shard_count, slots: Some(given), ..*self })
+    }
+
+    /// Moves the cursor to the end of a segment whose entries it has passed.
+    pub fn finish(&mut self, segment: &LogSegment) {
+        if segment.last_index > self.index {
+            (self.index, self.fence, self.commands_read) = (segment.last_index, segment.fence, 0);
+            self.clock_ms = self.clock_ms.max(segment.clock_ms);
+        }
+    }
+}
+
+impl ArchiveEnd {
+    /// Returns how far the archive reached before the gap at which a reader has arrived, if it has arrived at one.
+    pub fn before_gap(&self, shard_id: u32, index: u64) -> Option<ShardEnd> {
+        let is_at = |gap: &&ArchiveGap| {
+            gap.shard_id == shard_id && (gap.before.unwrap_or_default().index..gap.last_index).contains(&index)
+        };
+        self.gaps.iter().find(is_at)?.before
+    }
+}
+
+impl Moment {
+    /// Returns the moment after all changes up to a time.
+    pub fn at(at_ms: u64) -> Moment {
+        Moment { at_ms, before: None }
+    }
+
+    /// Returns the moment just before a change.
+    pub fn just_before(address: ChangeAddress, at_ms: u64) -> Moment {
+        Moment { at_ms: at_ms.saturating_sub(1), before: Some(address) }
+    }
+
+    /// Whether a command had happened at this moment.
+    pub fn includes(&self, command: &LoggedCommand<'_>) -> bool {
+        let ChangeAddress { shard_id, index, number } = command.address;
+        match self.before {
+            Some(before) if before.shard_id == shard_id => (index, number) < (before.index, before.number),
+            _ => command.at_ms <= self.at_ms,
+        }
+    }
+}
+
+impl StoredLayout {
+    /// Returns the URLs to which the cluster writes.
+    pub fn backup_targets(&self) -> &[BackupTarget] {
+        self.backups.as_ref().map_or(&[], |backups| &backups.targets)
+    }
+
+    /// Returns the URL to which the cluster writes continuously.
+    pub fn archive(&self) -> Option<&BackupTarget> {
+        self.backup_targets().iter().find(|target| target.is_archive)
+    }
+
+    /// Returns the token of the running restore; 0 if there is none.
+    pub fn restore_token(&self) -> u64 {
+        self.backups.as_ref().map_or(0, |backups| backups.restore_token)
+    }
+
+    /// Returns how often the cluster was recovered from a minority.
+    pub fn recoveries(&self) -> u64 {
+        self.backups.as_ref().map_or(0, |backups| backups.recoveries)
+    }
+
+    /// Returns the part of the layout that concerns backups, to change it.
+    pub fn backups_mut(&mut self) -> &mut StoredBackups {
+        self.backups.get_or_insert_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+    use crate::internal::v1::{OwnSlots, Proposal};
+
+    fn entry(index: u64, effect_counts: &[u32]) -> LoggedProposal {
+        let record = |count: &u32| CommandRecord { effect_count: *count, ..Default::default() };
+        let commands = effect_counts.iter().map(record).collect();
+        let proposal = Proposal {
+            term: 2,
+            sequence: 5,
+            clock_ms: 70,
+            effects: vec![Effect::default(); 4],
+            commands,
+            ..Default::default()
+        };
+        LoggedProposal { index, proposal: Some(proposal) }
+    }
+
+    #[test]
+    fn a_moment_can_lie_between_two_commands_of_one_entry() {
+        let entry = entry(9, &[2, 1, u32::MAX]);
+        let commands: Vec<_> = entry.commands(3).collect();
+        assert_eq!(commands.iter().map(|command| command.effects.len()).collect::<Vec<_>>(), [2, 1, 1]);
+        let before = Moment::just_before(commands[1].address, 70);
+        assert_eq!(commands.iter().map(|command| before.includes(command)).collect::<Vec<_>>(), [true, false, false]);
+        assert!(!entry.commands(4).any(|command| before.includes(&command)), "other shards stop before that time");
+        assert!(commands.iter().all(|command| Moment::at(70).includes(command)));
+    }
+
+    #[test]
+    fn a_split_leads_to_the_new_shard_only_for_readers_of_its_slots() {
+        let mut split = entry(9, &[]);
+        let proposal = split.proposal.as_mut().unwrap();
+        proposal.own_slots = Some(OwnSlots { first: 0, last: 49, shard_count: 7, has_leftovers: true });
+        proposal.new_shard_head = Some(Effect::default());
+        let mut cursor = LogCursor { shard_id: 1, slots: Some(SlotRange { first: 0, last: 99 }), ..Default::default() };
+        let child = cursor.pass(&split).unwrap();
+        assert_eq!((child.shard_id, child.index, child.slots), (7, 9, Some(SlotRange { first: 50, last: 99 })));
+        assert_eq!(cursor.slots, Some(SlotRange { first: 0, last: 49 }));
+        assert_eq!(cursor.pass(&split), None);
+    }
+}

@@ -1,0 +1,150 @@
+//! Reads the proposals that have taken effect from a replica's log.
+
+use cirrus_engine::ShardHead;
+use cirrus_machine::threads;
+use cirrus_proto::internal::v1::{CommandRecord, LogCursor, LogSegment, LoggedProposal, Proposal, Survivor, entry};
+use cirrus_proto::v1::Cause;
+use cirrus_proto::{Failure, Reason};
+use cirrus_storage::ShardLog;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use prost::Message as _;
+
+use super::Shard;
+use crate::convert::membership_to_pb;
+use crate::state_machine::admits;
+
+/// The size of the entries that one call reads, unless the first one is larger.
+const READ_BYTES: usize = 1 << 20;
+
+impl Shard {
+    /// Returns the position after the last applied entry. It has slots only if the shard has taken part in a split.
+    pub fn position(&self) -> LogCursor {
+        self.positions.applied()
+    }
+
+    /// Returns the earliest position from which the log can be read, with the slots of [`Shard::position`].
+    ///
+    /// # Errors
+    /// INTERNAL if the log is unreadable.
+    pub async fn first_position(&self) -> Result<LogCursor, Failure> {
+        let (log, now) = (self.log.clone(), self.position());
+        let Some(purged) = log.state().last_purged else {
+            return Ok(LogCursor { index: 0, fence: None, clock_ms: 0, ..now });
+        };
+        let known = LogCursor { slots: now.slots, ..self.positions.first_from(purged.index) };
+        let next = threads::spawn_blocking(move || log.entry_id(purged.index + 1)).await.map_err(Failure::internal)?;
+        // The fence of an earlier term says nothing about a later one. This is how the log of a shard that was split off begins.
+        let begins_term = next.map_err(Failure::internal)?.is_some_and(|next| next.term > purged.term);
+        Ok(if begins_term && known.index > purged.index {
+            LogCursor { index: purged.index, fence: None, ..known }
+        } else {
+            known
+        })
+    }
+
+    /// Returns the next applied entries after a cursor. The segment is empty if there are none.
+    ///
+    /// # Errors
+    /// HISTORY_PURGED; INTERNAL if the log is unreadable.
+    pub async fn read_log(&self, cursor: LogCursor) -> Result<LogSegment, Failure> {
+        let (log, applied) = (self.log.clone(), self.position().index);
+        if applied <= cursor.index {
+            return Ok(LogSegment::empty_at(&cursor));
+        }
+        threads::spawn_blocking(move || read(&log, &cursor, applied)).await.map_err(Failure::internal)?
+    }
+
+    /// Describes this replica for a recovery.
+    pub fn survivor(&self) -> Survivor {
+        let membership = membership_to_pb(self.group.server_metrics().borrow_watched().membership_config.membership());
+        let (bounds, clock_ms) = (self.log.state(), self.position().clock_ms);
+        let last_log_id = bounds.last.or(bounds.last_purged);
+        let was_leader = self.log.vote().is_some_and(|vote| vote.committed && vote.replica_id == self.replica_id);
+        Survivor {
+            shard_id: self.id,
+            replica_id: self.replica_id,
+            last_log_id,
+            membership: Some(membership),
+            clock_ms,
+            was_leader,
+        }
+    }
+}
+
+fn read(log: &ShardLog, cursor: &LogCursor, applied: u64) -> Result<LogSegment, Failure> {
+    let entries = log.read(cursor.index + 1..applied + 1, READ_BYTES).map_err(Failure::internal)?;
+    if entries.first().is_none_or(|first| first.index != cursor.index + 1) {
+        let text = format!("the log of shard {} no longer has entry {}", cursor.shard_id, cursor.index + 1);
+        return Err(Failure::new(Reason::HistoryPurged, text));
+    }
+    let (mut segment, mut fence) = (LogSegment::empty_at(cursor), cursor.fence.unwrap_or_default());
+    for encoded in entries {
+        segment.last_index = encoded.index;
+        let Some(entry::Payload::Proposal(bytes)) = encoded.decode().map_err(Failure::internal)?.payload else {
+            continue;
+        };
+        let mut proposal = Proposal::decode(bytes).map_err(Failure::internal)?;
+        // An empty entry has term 0, so the test leaves it out, too.
+        if !admits(&fence, encoded.term, &proposal) {
+            continue;
+        }
+        (fence.term, fence.sequence) = (proposal.term, proposal.sequence);
+        if proposal.clock_ms == 0 {
+            describe_as_one_command(&mut proposal)?;
+        }
+        if proposal.new_shard_head.is_some() || proposal.commands.iter().any(|command| command.cause() != Cause::Upkeep)
+        {
+            segment.clock_ms = segment.clock_ms.max(proposal.clock_ms);
+            segment.entries.push(LoggedProposal { index: encoded.index, proposal: Some(proposal) });
+        }
+    }
+    Ok(LogSegment { fence: Some(fence), ..segment })
+}
+
+/// Completes a proposal of version 0.1, which did not say which effects belong to which command.
+fn describe_as_one_command(proposal: &mut Proposal) -> Result<(), Failure> {
+    proposal.commands.clear();
+    if let Some((head, effects)) = proposal.effects.split_last() {
+        proposal.clock_ms = ShardHead::stored_by(head)?.unwrap_or_default().clock_ms;
+        proposal.commands.push(CommandRecord { effect_count: effects.len() as u32, ..CommandRecord::default() });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::sync::Arc;
+
+    use cirrus_proto::internal::v1::{Effect, Entry, LogId};
+    use cirrus_storage::{EncodedEntry, LogConfig, NodeLog};
+
+    use super::*;
+
+    #[test]
+    fn readers_skip_what_the_replicas_skip_wherever_they_begin() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = Arc::new(NodeLog::open(directory.path(), LogConfig::default()).unwrap()).shard(1);
+        log.begin_replica(1, Box::new(drop)).unwrap();
+        // The entry's term, and the proposal's term and sequence. Entry 3 follows a rejected proposal, and entry 5 has a deposed leader's.
+        let proposals = [(1, 0, 0), (1, 1, 1), (1, 1, 2), (1, 1, 4), (1, 1, 3), (2, 1, 4), (2, 2, 1)];
+        let encode = |((entry_term, term, sequence), index)| {
+            let effects = vec![Effect::default(), ShardHead { clock_ms: 9, ..ShardHead::default() }.effect()];
+            let proposal = Proposal { term, sequence, effects, ..Proposal::default() }.encode_to_vec();
+            let (log_id, payload) = (LogId { term: entry_term, index }, entry::Payload::Proposal(proposal.into()));
+            Arc::new(EncodedEntry::encode(&Entry { log_id: Some(log_id), payload: Some(payload) }).unwrap())
+        };
+        log.append(proposals.into_iter().zip(0..).map(encode).collect(), Box::new(drop)).unwrap();
+        for stop in 1..6 {
+            let mut cursor = LogCursor { shard_id: 1, ..LogCursor::default() };
+            let mut all = read(&log, &cursor, stop).unwrap();
+            cursor.finish(&all);
+            all.append(read(&log, &cursor, 6).unwrap());
+            let commands = all.entries.iter().flat_map(|entry| entry.commands(1));
+            let found: Vec<_> =
+                commands.map(|command| (command.address.index, command.at_ms, command.effects.len())).collect();
+            assert_eq!(found, [(1, 9, 1), (2, 9, 1), (4, 9, 1), (6, 9, 1)]);
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! `/v1/watch`: the changes of a prefix as server-sent events. Each event's id is the position after it, so a browser's `EventSource` goes on
+//! where it was by itself.
+
+use std::convert::Infallible;
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::HeaderName;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use cirrus_proto::change_json::change_to_json;
+use cirrus_proto::v1::key_value_server::KeyValue as _;
+use cirrus_proto::v1::{WatchRequest, WatchResponse};
+use futures::StreamExt as _;
+use tonic::Status;
+
+use super::asked::{Asked, Gateway, single};
+use super::problem::{self, Problem};
+
+const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+
+pub(super) fn routes() -> Router<std::sync::Arc<Gateway>> {
+    Router::new().route("/v1/watch", get(watch))
+}
+
+async fn watch(mut asked: Asked) -> Result<Response, Problem> {
+    let prefix = asked.parameters.bytes("prefix")?.unwrap_or_default();
+    let first = asked.parameters.bytes("position")?.unwrap_or_default();
+    asked.parameters.end()?;
+    // A browser repeats the original URL when it reconnects, so the header is the newer position.
+    let position = single(&asked.headers, &LAST_EVENT_ID)?.map_or(&first[..], |id| id.as_bytes());
+    let request = WatchRequest { prefix, position: String::from_utf8_lossy(position).into_owned(), batch_size: 1 };
+    let messages = asked.services()?.key_value.watch(asked.request(request)).await?.into_inner();
+    let events = messages.map(|message| Ok::<_, Infallible>(event(message)));
+    Ok(([(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-store")], Body::from_stream(events)).into_response())
+}
+
+/// An event without data only moves the position. JSON without indentation has no line breaks.
+fn event(message: Result<WatchResponse, Status>) -> String {
+    match message {
+        Ok(WatchResponse { changes, position }) => {
+            let data: String = changes.iter().map(|change| format!("data: {}\n", change_to_json(change))).collect();
+            format!("id: {position}\n{data}\n")
+        }
+        Err(status) => format!("event: failure\ndata: {}\n\n", problem::object(&Problem::from(status).0)),
+    }
+}

@@ -1,0 +1,78 @@
+//! An S3 server on loopback, which a test can cut off in the middle of its requests.
+
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result, ensure};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::process::{Child, Command};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::http::exchange;
+use crate::python;
+
+/// Serves until its standard input ends, which happens when the test ends.
+const SERVER: &str = "
+import logging, sys
+from moto.server import ThreadedMotoServer
+logging.disable()
+server = ThreadedMotoServer('127.0.0.1', 0, verbose=False)
+server.start()
+print(server.get_host_and_port()[1], flush=True)
+sys.stdin.read()
+";
+
+/// The server, with an empty bucket named `bucket`. It keeps its objects in memory, so a relay plays its crashes.
+pub struct ObjectStore {
+    /// The variables with which `cirrus` reaches it.
+    pub environment: Vec<(String, String)>,
+    is_up: watch::Sender<bool>,
+    _server: Child,
+    _relay: JoinSet<()>,
+}
+
+impl ObjectStore {
+    /// Starts the server.
+    pub async fn start() -> Result<ObjectStore> {
+        let mut command = Command::new(python::with_s3().await?);
+        let mut server =
+            command.args(["-c", SERVER]).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
+        let port = BufReader::new(server.stdout.take().context("a pipe")?).lines().next_line().await?;
+        let address = format!("127.0.0.1:{}", port.context("the S3 server has not started")?).parse()?;
+        let created = exchange(address, "PUT", "/bucket", &[], b"").await?;
+        ensure!(created.code == 200, "{}", String::from_utf8_lossy(&created.body));
+
+        let (listener, (is_up, state), mut relay) =
+            (TcpListener::bind("127.0.0.1:0").await?, watch::channel(true), JoinSet::new());
+        let endpoint = format!("http://{}", listener.local_addr()?);
+        relay.spawn(async move {
+            while let Ok((mut client, _)) = listener.accept().await {
+                let mut state = state.clone();
+                tokio::spawn(async move {
+                    let copying = async {
+                        tokio::io::copy_bidirectional(&mut client, &mut TcpStream::connect(address).await?).await
+                    };
+                    tokio::select! {
+                        biased;
+                        _ = state.wait_for(|is_up| !is_up) => {}
+                        _ = copying => {}
+                    }
+                });
+            }
+        });
+        let variables = [
+            ("AWS_ENDPOINT_URL", &*endpoint),
+            ("AWS_ALLOW_HTTP", "true"),
+            ("AWS_ACCESS_KEY_ID", "id"),
+            ("AWS_SECRET_ACCESS_KEY", "key"),
+        ];
+        let environment = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        Ok(ObjectStore { environment, is_up, _server: server, _relay: relay })
+    }
+
+    /// With false, closes all connections, and each new one.
+    pub fn set_up(&self, is_up: bool) {
+        self.is_up.send_replace(is_up);
+    }
+}

@@ -1,0 +1,170 @@
+//! A watcher sees each change once and in order, and goes on where it was.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, ensure};
+use cirrus_client::{Changes, Client, Reason};
+use cirrus_proto::v1::{Cause, PutRequest, WatchRequest};
+use cirrus_tests::backups::wait_archived;
+use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::outcome::TestResult;
+use cirrus_tests::placement::check_split;
+use cirrus_tests::wait::{PATIENCE, eventually};
+use cirrus_tests::writers::Writers;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+
+fn count(client: &Client) -> Writers {
+    let client = client.clone();
+    Writers::start(4, move |_, number| {
+        let client = client.clone();
+        async move {
+            client.put(format!("other{}", number % 7), "").await?;
+            Ok(client.increment(format!("seen{}", number % 20), 1).await.map(drop)?)
+        }
+    })
+}
+
+fn watch(client: &Client, position: String, batch_size: u32) -> Changes {
+    client.watch(WatchRequest { prefix: "seen".into(), position, batch_size })
+}
+
+/// Reads until there were `total` changes, each of which must raise its counter by one. Returns the position.
+async fn read(
+    changes: &mut Changes,
+    counters: &mut BTreeMap<Vec<u8>, usize>,
+    total: impl Fn() -> usize,
+) -> Result<String> {
+    loop {
+        let message = changes.next().await?.context("the stream has ended")?;
+        for change in message.changes {
+            let pair = change.keys[0].pair.as_ref().context("a key")?;
+            let counter = counters.entry(pair.key.to_vec()).or_default();
+            *counter += 1;
+            ensure!(
+                pair.value == counter.to_string() && pair.key.starts_with(b"seen"),
+                "{change:?} is not number {counter}"
+            );
+            ensure!(
+                change.cause() == Cause::Increment && change.request_id.is_some() && change.at_ms > 0,
+                "{change:?}"
+            );
+        }
+        if counters.values().sum::<usize>() >= total() {
+            return Ok(message.position);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn while_leaders_are_killed_and_shards_split() -> TestResult {
+    let (mut cluster, client) = TestCluster::with_shape(3, 2).await?;
+    let (total, mut watchers) = (tokio::sync::watch::Sender::new(usize::MAX), Vec::new());
+    for batch_size in [0, 1, 3] {
+        let (mut changes, total) = (watch(&client, String::new(), batch_size), total.subscribe());
+        changes.next().await?;
+        watchers.push(tokio::spawn(async move { read(&mut changes, &mut BTreeMap::new(), || *total.borrow()).await }));
+    }
+    let writers = count(&client);
+    writers.kill_leaders(&mut cluster, &[1, 2], 100).await?;
+    cluster.command_line().json(&["cluster", "split", "--to", "4", "--no-wait"]).await?;
+    writers.kill_leaders(&mut cluster, &[1], 100).await?;
+    eventually("the shards have split", async || check_split(&client, 4).await).await?;
+    writers.kill_leaders(&mut cluster, &[4], 100).await?;
+    total.send_replace(writers.end().await?.count());
+    for watcher in watchers {
+        tokio::time::timeout(PATIENCE, watcher).await.context("changes are missing")???;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_an_absence_it_goes_on_from_the_archive() -> TestResult {
+    let config = "[replication]\nsnapshot_log_entries = 50\nkeep_log_entries = 10\n".to_owned();
+    let mut cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 2, config, ..Default::default() }).await?;
+    let (client, mut counters) = (cluster.client(true).await?, BTreeMap::new());
+    cluster.begin_archive().await?;
+    let mut changes = watch(&client, String::new(), 1);
+    changes.next().await?;
+    let writers = count(&client);
+    let position = read(&mut changes, &mut counters, || 30).await?;
+    drop(changes);
+    writers.wait_for(300).await?;
+    cluster.command_line().json(&["cluster", "split", "--to", "3"]).await?;
+    wait_archived(&cluster).await?;
+    writers.wait_for(300).await?;
+    let total = writers.end().await?.count();
+    wait_archived(&cluster).await?;
+    cluster.stop(1).await?;
+    cluster.restart(1).await?;
+    let mut changes = watch(&client, position.clone(), 0);
+    tokio::time::timeout(PATIENCE, read(&mut changes, &mut counters.clone(), || total)).await??;
+
+    // Without the archive, the same position is too old.
+    cluster.command_line().json(&["backup", "stop"]).await?;
+    let refused = read(&mut watch(&client, position, 0), &mut counters, || total)
+        .await
+        .err()
+        .context("the log is still there")?;
+    assert_eq!(refused.downcast::<cirrus_client::ClientError>()?.reason(), Some(Reason::HistoryPurged));
+    let nonsense = watch(&client, "nonsense".to_owned(), 0).next().await;
+    assert_eq!(nonsense.err().and_then(|error| error.reason()), Some(Reason::InvalidField));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn over_http_and_on_the_command_line() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 1).await?;
+    let open = async |header: &str| {
+        let mut stream = tokio::net::TcpStream::connect(cluster.http_address(1)?).await?;
+        stream
+            .write_all(format!("GET /v1/watch?prefix=seen HTTP/1.0\r\nhost: localhost\r\n{header}\r\n").as_bytes())
+            .await?;
+        anyhow::Ok(BufReader::new(stream).lines())
+    };
+    let next = async |lines: &mut tokio::io::Lines<_>, start: &str| loop {
+        let line: String = lines.next_line().await?.context("the stream has ended")?;
+        if let Some(rest) = line.strip_prefix(start) {
+            return anyhow::Ok(rest.to_owned());
+        }
+    };
+    let mut lines = open("").await?;
+    assert_eq!(next(&mut lines, "content-type: ").await?, "text/event-stream");
+    let position = next(&mut lines, "id: ").await?;
+    client
+        .put_with(PutRequest { key: "seen".into(), value: "two\nlines".into(), ttl_ms: 200, ..Default::default() })
+        .await?;
+    let first: serde_json::Value = serde_json::from_str(&next(&mut lines, "data: ").await?)?;
+    assert_eq!((&first["cause"], &first["keys"][0]["value"]), (&"put".into(), &"two\nlines".into()));
+    assert!(next(&mut lines, "data: ").await?.contains(r#""cause":"expiry""#));
+    let mut again = open(&format!("last-event-id: {position}\r\n")).await?;
+    assert_eq!(next(&mut again, "data: ").await?, first.to_string());
+
+    let printed = cluster.command_line().run(&["watch", "seen", "--position", &position, "--until-now"]).await?;
+    assert!(
+        printed.output.contains(r"put  seen = $'two\nlines'") && printed.output.contains("expiry  seen was removed"),
+        "{printed:?}"
+    );
+    assert!(printed.errors.starts_with("--position "), "{printed:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watchers_that_do_not_read_hold_nobody_up() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 2).await?;
+    cluster.begin_archive().await?;
+    let mut stalled = Vec::new();
+    for _ in 0..40 {
+        let mut changes = cluster.client(false).await?.watch(WatchRequest::default());
+        changes.next().await?;
+        stalled.push(changes);
+    }
+    for number in 0..600 {
+        client.put(format!("key{}", number % 10), vec![0; 20_000]).await?;
+    }
+    let mut changes = watch(&client, String::new(), 0);
+    changes.next().await?;
+    client.increment("seen", 1).await?;
+    tokio::time::timeout(PATIENCE / 4, read(&mut changes, &mut BTreeMap::new(), || 1)).await??;
+    wait_archived(&cluster).await?;
+    Ok(())
+}

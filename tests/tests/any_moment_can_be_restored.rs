@@ -1,0 +1,143 @@
+//! A restore to any moment of a recorded workload equals a model's state at that moment.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result};
+use cirrus_client::Client;
+use cirrus_proto::v1::restore_request::Until;
+use cirrus_proto::v1::{
+    HistoryGetRequest, HistoryQueryRequest, Moment, PutRequest, RequestId, RestoreRequest, ScanRequest, SqlQueryRequest,
+};
+use cirrus_tests::backups::{moment, wait_archived};
+use cirrus_tests::cluster::TestCluster;
+use cirrus_tests::outcome::TestResult;
+use cirrus_tests::placement::check_split;
+use cirrus_tests::sql::{database, integer, single_integer, statement};
+use cirrus_tests::wait::eventually;
+use futures::TryStreamExt as _;
+use rand::seq::IndexedRandom as _;
+
+const USERS: usize = 6;
+const SUM: &str = "SELECT sum(number) FROM numbers";
+
+/// The keys, and the sum of the numbers in each user's database.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Model {
+    keys: BTreeMap<String, String>,
+    sums: BTreeMap<String, i64>,
+}
+
+/// Makes a random change to a user, and to the user's own model.
+async fn change(client: &Client, user: String, model: &mut Model) -> Result<()> {
+    let (key, number) = (format!("{{{user}}}.{}", rand::random_range(0..4)), rand::random_range(1..1000));
+    match rand::random_range(0..10) {
+        0..3 => {
+            client.put(key.clone(), number.to_string()).await?;
+            model.keys.insert(key, number.to_string());
+        }
+        3..5 => {
+            client.increment(key.clone(), number).await?;
+            let sum = model.keys.get(&key).map_or(Ok(0), |old| old.parse())? + number;
+            model.keys.insert(key, sum.to_string());
+        }
+        5 => {
+            client.delete(key.clone()).await?;
+            model.keys.remove(&key);
+        }
+        6 if model.sums.remove(&user).is_some() => client.remove_database(database(&user, "sums")).await?,
+        _ => {
+            let create = statement("CREATE TABLE IF NOT EXISTS numbers (number, padding)", []);
+            let insert = statement("INSERT INTO numbers VALUES (?, randomblob(700))", [integer(number)]);
+            client.execute_sql(database(&user, "sums"), vec![create, insert]).await?;
+            *model.sums.entry(user).or_default() += number;
+        }
+    }
+    Ok(())
+}
+
+async fn read(client: &Client) -> Result<Model> {
+    let (mut model, mut pairs) = (Model::default(), client.scan(ScanRequest::default()));
+    while let Some(pair) = pairs.try_next().await? {
+        model.keys.insert(String::from_utf8(pair.key.into())?, String::from_utf8(pair.value.into())?);
+    }
+    for database in
+        client.list_databases(Default::default()).await?.databases.into_iter().flat_map(|info| info.database)
+    {
+        let user = String::from_utf8(database.user.to_vec())?;
+        let query =
+            SqlQueryRequest { database: Some(database), statements: vec![statement(SUM, [])], ..Default::default() };
+        model.sums.insert(user, single_integer(&client.query_sql(query).await?.results[0])?);
+    }
+    Ok(model)
+}
+
+/// `CIRRUS_TEST_MOMENTS` sets how many moments are restored. Each takes a new cluster.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn through_backups_splits_and_kills() -> TestResult {
+    let count: usize = std::env::var("CIRRUS_TEST_MOMENTS").map_or(Ok(8), |text| text.parse())?;
+    let (mut cluster, client) = TestCluster::with_shape(3, 2).await?;
+    let (url, rounds) = (cluster.begin_archive().await?, (2 * count).max(100));
+    let (mut users, mut recorded) = (vec![Model::default(); USERS], Vec::new());
+    for round in 0..rounds {
+        let changes = users.iter_mut().zip(0..).map(|(model, number)| change(&client, format!("user{number}"), model));
+        futures::future::try_join_all(changes).await?;
+        let keys = users.iter().flat_map(|user| user.keys.clone()).collect();
+        let model = Model { keys, sums: users.iter().flat_map(|user| user.sums.clone()).collect() };
+        let at_ms = moment().await?;
+        let id = RequestId {
+            client_id: "rounds".into(),
+            sequence: round as u64 + 1,
+            acknowledged_below: round as u64,
+            sent_at_ms: at_ms,
+        };
+        let marker = PutRequest {
+            key: "round".into(),
+            value: round.to_string().into(),
+            request_id: Some(id.clone()),
+            ..Default::default()
+        };
+        client.put_with(marker).await?;
+        users[0].keys.insert("round".to_owned(), round.to_string());
+        recorded.push((at_ms, id, model));
+        // The operator's commands return at once, so that their work overlaps with the next rounds.
+        let cirrus = cluster.command_line();
+        match (round * 10 % rounds < 10).then_some(round * 10 / rounds) {
+            Some(2) => drop(cirrus.json(&["backup", "create", "--no-wait"]).await?),
+            Some(3) => drop(cirrus.json(&["cluster", "split", "--to", "5", "--no-wait"]).await?),
+            Some(7) => drop(cirrus.json(&["backup", "create", "--full", "--no-wait"]).await?),
+            Some(4 | 8) => {
+                let leader = cluster.leader_of("round").await?;
+                cluster.kill9(leader).await?;
+                cluster.restart(leader).await?;
+            }
+            _ => {}
+        }
+    }
+    eventually("the shards have split", async || check_split(&client, 5).await).await?;
+    wait_archived(&cluster).await?;
+    for (at_ms, _, model) in recorded.iter().step_by(rounds / 25) {
+        let (moment, key) = (Some(Moment::at(*at_ms)), format!("{{user{}}}.0", at_ms % USERS as u64));
+        let found = client.get_past(HistoryGetRequest { key: key.clone().into(), moment }).await?.pair;
+        assert_eq!(found.map(|pair| pair.value), model.keys.get(&key).cloned().map(Into::into), "{key} at {at_ms}");
+        let (user, sum) = model.sums.iter().next_back().map_or(("", 0), |(user, sum)| (user.as_str(), *sum));
+        if sum != 0 {
+            let query = HistoryQueryRequest {
+                database: Some(database(user, "sums")),
+                statements: vec![statement(SUM, [])],
+                moment,
+            };
+            assert_eq!(single_integer(&client.query_past(query).await?.results[0])?, sum, "{user} at {at_ms}");
+        }
+    }
+    cluster.stop_all().await?;
+
+    let chosen: Vec<_> = recorded.choose_multiple(&mut rand::rng(), count).collect();
+    for (number, (at_ms, id, model)) in chosen.into_iter().enumerate() {
+        let (_new, client) = TestCluster::with_shape(1, number as u32 % 3 + 1).await?;
+        let until = if number % 2 == 0 { Until::AtMs(*at_ms) } else { Until::BeforeRequest(id.clone()) };
+        let request = RestoreRequest { url: url.clone(), backup_number: 0, until: Some(until.clone()) };
+        client.restore(request, |_| {}).await.with_context(|| format!("{until:?}"))?;
+        assert_eq!(&read(&client).await?, model, "{until:?}");
+    }
+    Ok(())
+}
