@@ -89,7 +89,9 @@ pub fn comparable(text: &str) -> Vec<Vec<String>> {
             let timed = is_number(word) && matches!(next, "ms" | "us" | "s" | "bytes");
             let step = index < 2 && is_number(word) && words.get(2).is_some_and(|word| is_operation(word));
             let file = index == 3 && words.len() == 4 && words[0].ends_with("_test.lua");
-            let moment = [20, 24].contains(&word.trim_end_matches('.').len()) && word.trim_end_matches('.').ends_with('Z') && word.as_bytes()[10] == b'T';
+            let moment = [20, 24].contains(&word.trim_end_matches('.').len())
+                && word.trim_end_matches('.').ends_with('Z')
+                && word.as_bytes()[10] == b'T';
             let hash = word.len() == 12 && word.chars().all(|char| char.is_ascii_hexdigit());
             timed || step || file || moment || hash
         };

@@ -60,7 +60,7 @@ pub const SPLIT_BUSY_PERCENT: Definition = Definition {
 pub const BACKUP_MIB_PER_SECOND: Definition = Definition {
     name: "backup_mib_per_second",
     range: 1..=65_536,
-    default: Some(8),
+    default: Some(4),
     meaning: "rate at which each node reads its data for a backup",
 };
 /// How often each shard's new log entries are written to the archive.
