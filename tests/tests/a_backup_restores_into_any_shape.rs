@@ -1,6 +1,6 @@
 //! Backups are made while the cluster serves, and a cluster of any shape takes them.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Client;
 use cirrus_proto::v1::{IncrementRequest, PutRequest, RequestId};
 use cirrus_tests::backups::{files_below, moment, wait_archived};
@@ -113,6 +113,11 @@ async fn a_second_backup_ships_only_the_changes_and_pruning_keeps_what_it_needs(
     cirrus.json(&["backup", "verify", &url]).await?;
 
     assert!(cirrus.json(&["backup", "create", "--full"]).await?["new_bytes"].as_u64() > Some(2_000_000));
+    let chunk = files_below(format!("{url}/bases/1").as_ref())?.pop().context("a chunk of the new copy")?;
+    let whole = std::fs::read(&chunk)?;
+    std::fs::write(&chunk, "damaged")?;
+    assert_eq!(cirrus.json_error(&["backup", "prune", "--keep", "1"]).await?["reason"], "ARCHIVE_DAMAGED");
+    std::fs::write(&chunk, whole)?;
     std::fs::write(files_below(format!("{url}/backups").as_ref())?.remove(0), "damaged")?;
     assert_eq!(cirrus.json(&["backup", "prune", "--keep", "5"]).await?["backups"][0], 2);
     cirrus.json(&["backup", "verify"]).await?;

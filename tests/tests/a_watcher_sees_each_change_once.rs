@@ -139,6 +139,9 @@ async fn over_http_and_on_the_command_line() -> TestResult {
     let mut again = open(&format!("last-event-id: {position}\r\n")).await?;
     assert_eq!(next(&mut again, "data: ").await?, first.to_string());
 
+    client.put("seen-large", vec![1; 100_000]).await?;
+    assert!(next(&mut lines, "data: ").await?.contains(r#""key":"seen-large","value":null"#));
+
     let printed = cluster.command_line().run(&["watch", "seen", "--position", &position, "--until-now"]).await?;
     assert!(
         printed.output.contains(r"put  seen = $'two\nlines'") && printed.output.contains("expiry  seen was removed"),

@@ -84,7 +84,11 @@ async fn a_bad_version_is_undone_in_one_command() -> TestResult {
     assert!(!cirrus.succeeds(&["scan", "--keys-only"]).await?.contains("junk"));
     assert_eq!(futures::future::try_join_all(victims.iter().take(4).map(|user| file(*user))).await?, before);
     assert!(
-        cirrus.run(&["history", "user0"]).await?.output.lines().last().is_some_and(|line| line.contains("restore"))
+        cirrus.run(&["history", "user0"]).await?.output.lines().last().is_some_and(|line| line
+            .split_whitespace()
+            .skip(1)
+            .take(2)
+            .eq(["restore", "-"]))
     );
     book(&client, "bank.add", 0).await?;
     assert!(

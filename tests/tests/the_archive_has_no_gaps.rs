@@ -7,8 +7,10 @@ use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::object_store::ObjectStore;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::set;
-use cirrus_tests::wait::eventually;
+use cirrus_tests::wait::{PATIENCE, eventually, within};
 use cirrus_tests::writers::Writers;
+
+use crate::a_node_starts_only_on_its_own_data::copy;
 
 const URL: &str = "s3://bucket/cluster";
 
@@ -140,5 +142,37 @@ async fn the_time_before_a_pause_can_still_be_restored() -> TestResult {
     assert_eq!(new.command_line().json_error(&["restore", &url, "--at", &during]).await?["reason"], "HISTORY_PURGED");
     new.command_line().json(&["restore", &url, "--at", &before]).await?;
     assert_eq!(restored.get("key").await?.value, "before");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn yesterdays_directory_does_not_continue_todays_archive() -> TestResult {
+    // The second history is shorter than the first one, or longer by the time that the archive can be reached.
+    for writes in [3, 60] {
+        let (mut cluster, client) = TestCluster::with_shape(1, 1).await?;
+        let (url, directory) = (cluster.begin_archive().await?, cluster.data_directory(1)?.to_owned());
+        let (yesterday, away) = (directory.with_extension("yesterday"), format!("{url}.away"));
+        cluster.stop(1).await?;
+        copy(&directory, &yesterday)?;
+        cluster.restart(1).await?;
+        for _ in 0..20 {
+            client.increment("today", 1).await?;
+        }
+        wait_archived(&cluster).await?;
+        cluster.stop(1).await?;
+        std::fs::remove_dir_all(&directory)?;
+        std::fs::rename(&yesterday, &directory)?;
+        std::fs::rename(&url, &away)?;
+        cluster.restart(1).await?;
+        for _ in 0..writes {
+            client.increment("instead", 1).await?;
+        }
+        std::fs::rename(&away, &url)?;
+        within(PATIENCE / 4, "the status warns", async || {
+            ensure!(cluster.command_line().succeeds(&["status"]).await?.contains("has changes that shard 1 never had"));
+            Ok(())
+        })
+        .await?;
+    }
     Ok(())
 }

@@ -69,6 +69,15 @@ impl Archive {
         files.retain(|file| {
             !chunks.contains(&file.name) && backup_of_chunk(&file.name).is_some_and(|number| number <= newest.number)
         });
+        // Nor must a shard's old copy give way to a damaged one.
+        for (base, start) in kept[0].shards.iter().map(base_of).collect::<Vec<_>>() {
+            let folder = format!("{BASES}/{}/", start.shard_id);
+            if files.iter().any(|file| file.name.starts_with(&folder)) {
+                for chunk in &base.chunks {
+                    self.read_chunk(&base, chunk).await?;
+                }
+            }
+        }
         let is_unneeded =
             |name: SegmentName| needed_after.get(&name.shard_id).is_some_and(|after| name.last_index <= *after);
         let segments = self.list(LOG).await?.into_iter();

@@ -10,6 +10,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt as _};
 use prost::Message;
+use tokio::sync::Semaphore;
 
 use crate::{format, location};
 
@@ -17,6 +18,8 @@ pub(crate) const MARKER: &str = "ARCHIVE";
 pub(crate) const END: &str = "END";
 /// Time limit for one operation. A network file system may otherwise never answer.
 const OPERATION_BOUND: Duration = Duration::from_secs(120);
+/// Maximum number of operations of a process. This leaves most threads for blocking work to others.
+const OPERATIONS_MAX: usize = 128;
 
 /// The files at one URL. Clones share their connections.
 ///
@@ -63,7 +66,8 @@ impl Archive {
 
     /// Begins an archive. Fails with INVALID_FIELD if the place contains other files.
     pub async fn begin(&self, marker: &ArchiveMarker) -> Result<(), Failure> {
-        if let Some(file) = self.bounded(self.store.list(Some(&self.root)).try_next()).await? {
+        let mut files = self.store.list(Some(&self.root));
+        if let Some(file) = self.bounded(async move { files.try_next().await }).await? {
             let problem = format!("{} is neither empty nor an archive: it contains {}", self.url, file.location);
             return Err(Failure::invalid_field("url", problem));
         }
@@ -105,11 +109,25 @@ impl Archive {
         self.root.parts().chain(Path::from(name).parts()).collect()
     }
 
-    async fn bounded<T>(&self, operation: impl Future<Output = object_store::Result<T>>) -> Result<T, Failure> {
-        let problem = match tokio::time::timeout(OPERATION_BOUND, operation).await {
+    /// An operation on a mount that hangs blocks a thread, even after its caller has given up. So it runs in a task that keeps its turn.
+    async fn bounded<T: Send + 'static>(
+        &self,
+        operation: impl Future<Output = object_store::Result<T>> + Send + 'static,
+    ) -> Result<T, Failure> {
+        static TURNS: Semaphore = Semaphore::const_new(OPERATIONS_MAX);
+        let running = async {
+            let turn = TURNS.acquire().await;
+            tokio::spawn(async move { (operation.await, turn).0 }).await?
+        };
+        let problem = match tokio::time::timeout(OPERATION_BOUND, running).await {
             Ok(Ok(outcome)) => return Ok(outcome),
             Ok(Err(error)) => format!("{:.400}", error.to_string().replace(char::is_control, " ")),
             Err(_) => format!("no answer in {} s", OPERATION_BOUND.as_secs()),
+        };
+        // Without credentials in the environment, the library asks a cloud's instance for them, at this address.
+        let problem = match problem.contains("169.254.169.254") {
+            true => format!("found no credentials: set AWS_ACCESS_KEY_ID or the like (docs/backups.md). {problem}"),
+            false => problem,
         };
         // The long delay makes clients report this instead of trying again.
         Err(Failure::new(Reason::ArchiveUnavailable, format!("{}: {problem}", self.url))
@@ -122,7 +140,8 @@ impl Archive {
         let file =
             threads::spawn_blocking(move || format::encode(&own_name, &message)).await.map_err(Failure::internal)?;
         let bytes = file.len() as u64;
-        self.bounded(self.store.put(&self.path(name), file.into())).await.map(|_| bytes)
+        let (store, path) = (self.store.clone(), self.path(name));
+        self.bounded(async move { store.put(&path, file.into()).await }).await.map(|_| bytes)
     }
 
     pub(crate) async fn read<M: Message + Default + 'static>(&self, name: &str) -> Result<M, Failure> {
@@ -133,9 +152,9 @@ impl Archive {
         &self,
         name: &str,
     ) -> Result<Option<M>, Failure> {
-        let path = self.path(name);
-        let found = self.bounded(async {
-            match self.store.get(&path).await {
+        let (store, path) = (self.store.clone(), self.path(name));
+        let found = self.bounded(async move {
+            match store.get(&path).await {
                 Err(object_store::Error::NotFound { .. }) => Ok(None),
                 other => other.map(Some),
             }

@@ -28,9 +28,11 @@ pub struct Finding {
 pub fn examine(directory: &Path, mut found: impl FnMut(Finding)) -> Result<String, Failure> {
     let identity = identity::load(&SystemDisk, directory);
     let Some(identity) = identity.map_err(|failure| failure.message).transpose() else {
+        let hint =
+            if SystemDisk.exists(&directory.join("data/IDENTITY")) { ". Its subdirectory `data` is one" } else { "" };
         return Err(Failure::invalid_field(
             "directory",
-            format!("{} has no file IDENTITY, and no shards", directory.display()),
+            format!("{} has no file IDENTITY, so it is no data directory{hint}", directory.display()),
         ));
     };
     if let Some(problem) = identity.as_ref().err().filter(|problem| problem.contains("newer version")) {
@@ -117,5 +119,5 @@ fn describe_replica(directory: &Path, replica: &LoggedReplica, resources: &Share
     if applied < purged {
         return Err(format!("entries {} to {purged} are in neither its state nor the log", applied + 1));
     }
-    Ok(format!("{} keys; the state is at entry {applied}, and the log ends at {last}", state.keys))
+    Ok(format!("{} keys up to entry {applied}; the log has everything after that, up to entry {last}", state.keys))
 }

@@ -98,6 +98,8 @@ pub struct ClusterNode {
     pub(crate) forecasting: Arc<tokio::sync::Mutex<()>>,
     /// Taken while a replica's log or state is read for a request, which needs some megabytes.
     pub(crate) history_reads: Arc<Semaphore>,
+    /// Limits how many new places for backups are being read.
+    pub(crate) claims: Arc<Semaphore>,
     /// By the id and the URL of their archives.
     pub(crate) archivers: parking_lot::Mutex<BTreeMap<(u64, String), Arc<Archiver>>>,
     /// A copy of the layout's field, which every request needs.

@@ -23,6 +23,7 @@ use crate::upkeep::{bootstrap, identity, placement, schedule_metrics, schedule_r
 use crate::upkeep::{layout, leftovers, new_replicas, planner, removal, split_reasons, trends};
 
 const HISTORY_READS_MAX: usize = 8;
+const CLAIMS_MAX: usize = 4;
 
 impl ClusterNode {
     /// Opens the node's storage and starts its replicas. A new node then creates or joins a cluster in the background. Until that is done,
@@ -112,6 +113,7 @@ impl ClusterNode {
             waits_for: parking_lot::Mutex::default(),
             hashing: Semaphore::new(1),
             history_reads: Arc::new(Semaphore::new(HISTORY_READS_MAX)),
+            claims: Arc::new(Semaphore::new(CLAIMS_MAX)),
             archivers: parking_lot::Mutex::default(),
             restore_token: Default::default(),
             forecasting: Arc::default(),

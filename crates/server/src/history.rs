@@ -20,6 +20,8 @@ use crate::stop::stops;
 
 /// Maximum number of concurrent requests. Each one may hold hundreds of megabytes of the past in memory.
 const REQUESTS_MAX: usize = 4;
+/// A client that does not read for this long loses its place.
+const UNREAD_MAX: Duration = Duration::from_secs(20);
 const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads the past, and restores users.
@@ -92,14 +94,13 @@ impl HistoryService {
         let (admitted, node, mut stopping) = (admitted?, Arc::clone(&self.edge.node), self.stopping.clone());
         let (messages, stream) = mpsc::channel(1);
         tokio::spawn(async move {
-            let _admitted = admitted;
             let (finished, mut users) = mpsc::channel(1);
-            // Ends when the restore has dropped `finished`, or the client has left. The restore then fails to report its next user.
+            // Ends when the restore has dropped `finished`, or the client has left or does not read. The restore then stops at its next user.
             let forwarding = async {
                 let sign_of_life = |_| Some(RestoreUsersResponse::default());
                 while let Some(user) =
                     tokio::time::timeout(SIGN_OF_LIFE_INTERVAL, users.recv()).await.unwrap_or_else(sign_of_life)
-                    && messages.send(Ok(user)).await.is_ok()
+                    && messages.send_timeout(Ok(user), UNREAD_MAX).await.is_ok()
                 {}
                 users.close();
             };
@@ -108,6 +109,7 @@ impl HistoryService {
                 () = messages.closed() => return,
                 failure = stops(&mut stopping) => Err(failure),
             };
+            drop(admitted);
             if let Err(failure) = outcome {
                 // If this fails, the client has left and needs no answer.
                 let _ = messages.send(Err(failure.into())).await;

@@ -51,13 +51,13 @@ pub(crate) enum BackupCommand {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Make the cluster back itself up to its archive regularly. This replaces the previous schedule.
+    /// Make the cluster back itself up to its archive regularly.
     #[command(group(ArgGroup::new("when").required(true)))]
     Schedule {
         /// The time between two backups, such as 6h or 1d.
         #[arg(long, value_name = "DURATION", group = "when", value_parser = moments::parse_duration)]
         every: Option<u64>,
-        /// Prune after each backup: a number of backups, such as 7, or a time, such as 30d. [default: keep everything]
+        /// Prune after each backup: a number of backups, such as 7, a time, such as 30d, or `all`. [default: as before; at first, all]
         #[arg(long, value_name = "N|DURATION", value_parser = retention, conflicts_with = "off")]
         keep: Option<Retention>,
         /// End the schedule. The changes are still archived.
@@ -178,6 +178,7 @@ fn url(text: &str) -> Result<String, String> {
 
 fn retention(text: &str) -> Result<Retention, String> {
     let rule = match text.parse() {
+        _ if text == "all" => return Ok(Retention { rule: None }),
         Ok(0) => return Err("must keep at least 1 backup".to_owned()),
         Ok(backups) => Rule::Backups(backups),
         Err(_) => Rule::DurationMs(moments::parse_duration(text)?),

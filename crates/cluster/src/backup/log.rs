@@ -138,14 +138,14 @@ impl Round<'_> {
                 }
                 other => other?,
             };
-            if segment.entries.is_empty()
+            let is_idle = segment.entries.is_empty()
                 && segment.last_index <= cursor.index + IDLE_ENTRIES_MAX
-                && base_index <= cursor.index
-            {
+                && base_index <= cursor.index;
+            let found = if led.has_listed { None } else { self.unnoted(shard, &cursor, led).await? };
+            if is_idle && found.is_none() {
                 break;
             }
             let archive = self.archive().await?;
-            let found = if led.has_listed { None } else { self.unnoted(&archive, &cursor, led).await? };
             let (is_written, segment) = (found.is_some(), found.unwrap_or(segment));
             segment.entries.iter().for_each(|entry| _ = cursor.pass(entry));
             cursor.finish(&segment);
@@ -207,18 +207,37 @@ impl Round<'_> {
     }
 
     /// Returns entries that an earlier leader has archived, but not noted. Once there are none, remembers the small segments at the end.
-    async fn unnoted(
-        &self,
-        archive: &Archive,
-        cursor: &LogCursor,
-        led: &mut Led,
-    ) -> Result<Option<LogSegment>, Failure> {
+    async fn unnoted(&self, shard: &Shard, cursor: &LogCursor, led: &mut Led) -> Result<Option<LogSegment>, Failure> {
+        let archive = self.archive().await?;
         let segments = archive.segments(cursor.shard_id).await?;
-        if segments.iter().any(|segment| (segment.after_index..segment.last_index).contains(&cursor.index)) {
-            return ArchivedLog::new(archive.clone()).read(cursor, 0).await;
+        let Some(archived) = segments.last().filter(|last| last.last_index > cursor.index) else {
+            (led.has_listed, led.small_segments) = (true, cirrus_archive::small_end(&segments));
+            return Ok(None);
+        };
+        // If the nodes were started from old copies of their directories, the archive has other entries under the same indexes.
+        if archived.last_index <= self.node.own_log_end(shard, Instant::now() + REQUEST_BOUND).await?.index
+            && segments.iter().any(|segment| (segment.after_index..segment.last_index).contains(&cursor.index))
+            && let Some(found) = ArchivedLog::new(archive).read(cursor, 0).await?
+            && self.is_in_log(cursor, &found).await?
+        {
+            return Ok(Some(found));
         }
-        (led.has_listed, led.small_segments) = (true, cirrus_archive::small_end(&segments));
-        Ok(None)
+        let text = format!(
+            "{} has changes that shard {} never had. Were old data directories put back? Use `cirrus backup stop`, and back up to a new place",
+            self.target.url, cursor.shard_id
+        );
+        Err(Failure::new(Reason::ChangeRefused, text))
+    }
+
+    /// Whether the shard's log has the same entries after a cursor as a segment.
+    async fn is_in_log(&self, cursor: &LogCursor, segment: &LogSegment) -> Result<bool, Failure> {
+        let (mut own, mut next) = (LogSegment::empty_at(cursor), *cursor);
+        while next.index < segment.last_index {
+            let part = self.gather(&next, segment.last_index).await?;
+            next.finish(&part);
+            own.append(part);
+        }
+        Ok(own.entries.iter().take_while(|entry| entry.index <= segment.last_index).eq(&segment.entries))
     }
 
     fn report(&self, shard: &Shard, log: ArchivedLogProgress, base: Option<Base>) {

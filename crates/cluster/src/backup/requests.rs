@@ -100,7 +100,10 @@ impl ClusterNode {
     async fn claim(&self, url: &str) -> Result<(u64, u64), Failure> {
         let (archive, layout) = (Archive::open(url).await?, self.layout());
         let (cluster_id, recoveries) = (self.member_of()?.cluster_id.clone(), layout.recoveries());
-        match archive.marker().await? {
+        // Reading a place that hangs blocks a thread, even after the request has ended. So the task keeps its turn until then.
+        let (turn, read) = (self.claims.clone().acquire_owned().await, archive.clone());
+        let marker = tokio::spawn(async move { (read.marker().await, turn).0 });
+        match marker.await.map_err(Failure::internal)?? {
             Some(found) if found.cluster_id != cluster_id => Err(refused(format!(
                 "{url} has the backups of cluster {}: choose an empty place",
                 found.cluster_id.escape_debug()

@@ -85,7 +85,7 @@ impl Filter {
                 .map(|name| format!("{}.{}", name.library, name.function))
                 .unwrap_or_default(),
             library_version: record.library_version,
-            request_id: (record.sequence != 0).then(request_id),
+            request_id: (!record.client_id.is_empty()).then(request_id),
             routing_key: record.routing_key.clone(),
             keys,
             databases,

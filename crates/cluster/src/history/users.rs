@@ -74,7 +74,10 @@ impl ClusterNode {
                     true => self.describe_restore(wanted, &present).await?,
                     false => self.restore_user(&wanted, &mut present).await?,
                 };
-                finished.send(RestoreUsersResponse { finished: Some(difference) }).await.map_err(Failure::internal)?;
+                finished
+                    .send(RestoreUsersResponse { finished: Some(difference) })
+                    .await
+                    .map_err(|_| Failure::new(Reason::OutcomeUnknown, "the client does not read the answers"))?;
             }
         }
         Ok(())
@@ -122,7 +125,7 @@ impl ClusterNode {
             let group = (self.shard_of_user(&user.user)?, self.shard_of_user(target(user))?, user.moment.is_some());
             groups.entry(group).or_default().push(user.clone());
         }
-        Ok(groups.into_values().collect())
+        Ok(groups.into_values().rev().collect())
     }
 
     async fn describe_restore(&self, wanted: Wanted, present: &Present) -> Result<UserDifference, Failure> {

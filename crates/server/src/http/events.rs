@@ -11,14 +11,17 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use cirrus_proto::change_json::change_to_json;
 use cirrus_proto::v1::key_value_server::KeyValue as _;
-use cirrus_proto::v1::{WatchRequest, WatchResponse};
+use cirrus_proto::v1::{Change, WatchRequest, WatchResponse};
 use futures::StreamExt as _;
+use prost::Message as _;
 use tonic::Status;
 
 use super::asked::{Asked, Gateway, single};
 use super::problem::{self, Problem};
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+/// Larger changes are sent without their values. Each watcher gets its own JSON, which can be six times as large as the bytes.
+const CHANGE_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) fn routes() -> Router<std::sync::Arc<Gateway>> {
     Router::new().route("/v1/watch", get(watch))
@@ -40,9 +43,21 @@ async fn watch(mut asked: Asked) -> Result<Response, Problem> {
 fn event(message: Result<WatchResponse, Status>) -> String {
     match message {
         Ok(WatchResponse { changes, position }) => {
-            let data: String = changes.iter().map(|change| format!("data: {}\n", change_to_json(change))).collect();
+            let data: String = changes.into_iter().map(|change| format!("data: {}\n", to_json(change))).collect();
             format!("id: {position}\n{data}\n")
         }
         Err(status) => format!("event: failure\ndata: {}\n\n", problem::object(&Problem::from(status).0)),
     }
+}
+
+fn to_json(mut change: Change) -> serde_json::Value {
+    if change.encoded_len() <= CHANGE_BYTES_MAX {
+        return change_to_json(&change);
+    }
+    change.keys.iter_mut().flat_map(|key| &mut key.pair).for_each(|pair| pair.value.clear());
+    let mut object = change_to_json(&change);
+    for key in object["keys"].as_array_mut().into_iter().flatten() {
+        key["value"] = serde_json::Value::Null;
+    }
+    object
 }

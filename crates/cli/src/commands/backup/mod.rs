@@ -29,8 +29,11 @@ pub(super) async fn run(global: &Global, command: BackupCommand) -> Outcome {
             files::prune(global, &or_archive(global, url).await?, keep, dry_run).await
         }
         BackupCommand::Schedule { every, keep, .. } => {
+            let client = global.client().await?;
+            let earlier = client.backup_status().await?.targets.into_iter().find_map(|target| target.schedule?.keep);
+            let keep = keep.or(earlier).filter(|keep| keep.rule.is_some() && every.is_some());
             let schedule = BackupSchedule { every_ms: every.unwrap_or(0), keep };
-            global.client().await?.schedule_backups(schedule).await?;
+            client.schedule_backups(schedule).await?;
             let text = format!("Scheduled backups: {}.", status::schedule_text(&schedule));
             conclude(global, &text, &status::schedule_object(&schedule))
         }

@@ -1,5 +1,6 @@
 //! `cirrus backup status`: where the cluster writes, and how far it is.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cirrus_client::v1::retention::Rule;
@@ -42,7 +43,8 @@ fn text(status: &GetBackupStatusResponse) -> String {
         }
         target.problems.iter().for_each(|problem| row("  problem", problem.clone()));
     }
-    if let Some(last) = status.recent.last() {
+    let lasts: BTreeMap<_, _> = status.recent.iter().map(|backup| (&backup.url, backup)).collect();
+    for last in lasts.values() {
         row(
             "last backup",
             format!("{} at {}, {}, as of {}", last.number, last.url, size(last.bytes), time(last.at_ms)),

@@ -9,7 +9,7 @@ use cirrus_proto::counted;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
 
-use super::{explain_beginning, read_since};
+use super::{explain_beginning, read_since, shell_words};
 use crate::arguments::RestoreUserArgs;
 use crate::failure::CommandError;
 use crate::moments::now_ms;
@@ -19,7 +19,7 @@ const SEARCHED_MS: u64 = 24 * 3600 * 1000;
 /// A data shard's clock may be behind the catalog's.
 const SKEW_MS: u64 = 10_000;
 
-/// Leaves out the users who were restored after their last such change, so that repeating a command undoes no new writes.
+/// Unless users are named, leaves out those who were restored after their last such change, so that repeating a command undoes no new writes.
 pub(super) async fn find_moments(
     client: &Client,
     named: &BTreeSet<Bytes>,
@@ -39,7 +39,7 @@ pub(super) async fn find_moments(
         let is_it = wanted.is_none() || wanted == change.request_id.as_ref().map(RequestId::to_text);
         for user in users_of(&change).filter(|user| named.is_empty() || named.contains(user)) {
             if change.cause() == Cause::Restore {
-                restored.extend(args.as_user.is_none().then(|| first.remove(&user).map(|_| user)).flatten());
+                restored.extend((named.is_empty() && first.remove(&user).is_some()).then_some(user));
             } else if is_it {
                 restored.remove(&user);
                 first.entry(user).or_insert(Moment::just_before(change.address.unwrap_or_default(), change.at_ms));
@@ -57,14 +57,17 @@ pub(super) async fn find_moments(
         Some(_) => {}
         None => explain_beginning(begins_at_ms),
     }
-    let missing = named.iter().find(|user| !first.contains_key(*user) && !restored.contains(*user));
+    let missing = named.iter().find(|user| !first.contains_key(*user));
     if missing.is_some() || (first.is_empty() && restored.is_empty()) {
         let whom = missing.map_or_else(|| "any user".to_owned(), |user| cell(user));
         let text = format!("{by} has not changed {whom} since {}; --since searches further back", time(since_ms));
         return Err(CommandError::local(text).into_answer());
     }
     if !restored.is_empty() {
-        output::explain(format!("Left out, since they were restored already: {}.", counted(restored.len(), "user")));
+        let (count, names) = (counted(restored.len(), "user"), shell_words(&restored));
+        output::explain(format!(
+            "Left out, since they were restored already: {count}. To restore them again, name them: {names}"
+        ));
     }
     let is_name = |(user, _): &(Bytes, Moment)| !user.contains(&b'}') && user.len() <= SqlLimits::DEFAULT.user_bytes;
     let (users, others): (Vec<_>, Vec<_>) = first.into_iter().partition(is_name);

@@ -17,6 +17,7 @@ use crate::arguments::{Format, Global, HistoryArgs};
 use crate::failure::CommandError;
 use crate::output::{self, argument_bytes, cell, time_with_ms};
 
+const WHAT_A_USER_IS: &str = "(The user of the key {ada}.mail and of the database ada/notes is ada.)";
 /// A table names this many of a change's keys and databases.
 const NAMES_MAX: usize = 3;
 /// `history` keeps no more than this in memory.
@@ -46,7 +47,7 @@ pub(super) async fn run(global: &Global, args: HistoryArgs) -> Outcome {
     match global.output {
         Format::Json => latest.values().flatten().try_for_each(output::line)?,
         Format::Table if latest.is_empty() => {
-            output::explain(format!("No changes since {}.", output::time(args.since)))
+            output::explain(format!("No changes since {}. {WHAT_A_USER_IS}", output::time(args.since)))
         }
         Format::Table => {
             output::print_table(output::table(["TIME", "BY", "REQUEST", "CHANGED"]).add_rows(latest.into_values()))?
@@ -70,6 +71,19 @@ async fn read_since(
         message.changes.into_iter().for_each(&mut found);
     }
     Ok(begins_at_ms)
+}
+
+/// Formats names as arguments for a shell.
+fn shell_words<'n>(names: impl IntoIterator<Item = &'n bytes::Bytes>) -> String {
+    let word = |name: &bytes::Bytes| match output::shell_cell(name) {
+        text if text.as_bytes() != &name[..]
+            || text.chars().all(|letter| letter.is_alphanumeric() || "._@-".contains(letter)) =>
+        {
+            text
+        }
+        text => format!("'{}'", text.replace('\'', r"'\''")),
+    };
+    names.into_iter().map(word).collect::<Vec<_>>().join(" ")
 }
 
 fn explain_beginning(begins_at_ms: u64) {

@@ -11,8 +11,8 @@ use cirrus_client::v1::{
 use cirrus_proto::counted;
 use serde_json::{Map, Value, json};
 
-use super::database_name;
 use super::first_changes::find_moments;
+use super::{WHAT_A_USER_IS, database_name, shell_words};
 use crate::arguments::{CopyOptions, ForkUserArgs, Format, Global, RestoreUserArgs};
 use crate::commands::Outcome;
 use crate::failure::CommandError;
@@ -59,10 +59,10 @@ fn name_of_copy(user: &Bytes, name: Bytes) -> Result<Bytes, CommandError> {
 async fn run(global: &Global, client: &Client, users: Vec<UserToRestore>, options: CopyOptions) -> Outcome {
     let (CopyOptions { dry_run, replace }, total, began_ms) = (options, users.len(), now_ms());
     let is_copy = users.iter().any(|user| !user.as_user.is_empty());
-    let (mut finished, mut changed, mut printed) = (0, 0usize, Ok(()));
+    let (mut finished, mut changed, mut printed) = (0, BTreeSet::new(), Ok(()));
     let report = |difference: UserDifference| {
         finished += 1;
-        changed += usize::from(difference.key_count > 0 || !difference.databases.is_empty());
+        changed.extend((difference.key_count > 0 || !difference.databases.is_empty()).then(|| difference.user.clone()));
         // A closed pipe must not stop the restore halfway.
         if printed.is_ok() {
             printed = match global.output {
@@ -77,17 +77,19 @@ async fn run(global: &Global, client: &Client, users: Vec<UserToRestore>, option
         return Err(CommandError::from(error).map_message(|message| message + &how_far));
     }
     printed?;
-    let users = counted(changed, "user");
+    let users = counted(changed.len(), "user");
     match global.output {
         Format::Json => {}
         Format::Table if dry_run => {
             output::line(format!("This was a dry run: nothing has changed. {users} would change."))?
         }
         Format::Table if is_copy => output::line("The copy is complete.")?,
-        Format::Table if changed == 0 => output::line("Nothing had to change.")?,
-        Format::Table => {
-            output::line(format!("Restored {users}. To undo this, restore to --at {}.", time_with_ms(began_ms)))?
-        }
+        Format::Table if changed.is_empty() => output::line(format!("Nothing had to change. {WHAT_A_USER_IS}"))?,
+        Format::Table => output::line(format!(
+            "Restored {users}. To undo this: cirrus restore-user --at {} {}",
+            time_with_ms(began_ms),
+            shell_words(&changed)
+        ))?,
     }
     Ok(ExitCode::SUCCESS)
 }
