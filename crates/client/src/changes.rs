@@ -47,7 +47,7 @@ impl Client {
 
 impl Changes {
     /// Returns the next message, which has no changes if there were none for a second. Returns `None` at the end of a stream with
-    /// `until_now`. Fails if no node serves the stream for as long as the client's timeout; a later call tries again from the same position.
+    /// `until_now`. Fails if no node serves the stream for as long as the client's timeout. A later call tries again from there.
     pub async fn next(&mut self) -> Result<Option<FollowResponse>, ClientError> {
         let mut retry: Option<Retry> = None;
         loop {

@@ -95,7 +95,7 @@ impl HistoryService {
         let (messages, stream) = mpsc::channel(1);
         tokio::spawn(async move {
             let (finished, mut users) = mpsc::channel(1);
-            // Ends when the restore has dropped `finished`, or the client has left or does not read. The restore then stops at its next user.
+            // Ends when the restore has dropped `finished`, or the client has left or does not read. The restore then stops.
             let forwarding = async {
                 let sign_of_life = |_| Some(RestoreUsersResponse::default());
                 while let Some(user) =

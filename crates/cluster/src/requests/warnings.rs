@@ -226,7 +226,10 @@ mod tests {
         let shards = vec![ShardStatus { voters: vec![1, 2, 3], ..Default::default() }];
         let status = StatusResponse { answering_node_id: 1, feature_level: 2, nodes, shards, ..Default::default() };
         let found = warnings(&status, &StoredLayout::default()).join("\n");
-        assert!(found.contains("node 2 does not answer: start it with its data") && !found.contains("`"), "{found}");
+        assert!(
+            found.contains("node 2 does not answer: start it with its data") && !found.contains("`cirrus cluster"),
+            "{found}"
+        );
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! `/v1/watch`: the changes of a prefix as server-sent events. Each event's id is the position after it, so a browser's `EventSource` goes on
-//! where it was by itself.
+//! `/v1/watch`: the changes of a prefix as server-sent events. Each event's id is the position after it, so a browser's `EventSource`
+//! goes on where it was by itself.
 
 use std::convert::Infallible;
 

@@ -19,7 +19,7 @@ const SEARCHED_MS: u64 = 24 * 3600 * 1000;
 /// A data shard's clock may be behind the catalog's.
 const SKEW_MS: u64 = 10_000;
 
-/// Unless users are named, leaves out those who were restored after their last such change, so that repeating a command undoes no new writes.
+/// Unless users are named, leaves out those who were restored after their last such change, so that a repetition undoes no new writes.
 pub(super) async fn find_moments(
     client: &Client,
     named: &BTreeSet<Bytes>,
