@@ -21,6 +21,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "cirrus/v1/changes.proto",
         "cirrus/v1/history.proto",
         "cirrus/v1/backups.proto",
+        "cirrus/v1/access.proto",
+        "cirrus/v1/security.proto",
+        "cirrus/internal/v1/security.proto",
         "cirrus/internal/v1/archive.proto",
         "cirrus/internal/v1/replication.proto",
         "cirrus/internal/v1/node.proto",
@@ -28,13 +31,23 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ];
     let descriptors = protox::compile(files, [&root])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    // Reflection only offers the public API, which consists of the first eight files.
-    let public = protox::compile(&files[..8], [&root])?;
+    // Reflection only offers the public API, which consists of the first ten files.
+    let public = protox::compile(&files[..10], [&root])?;
     std::fs::write(out.join("cirrus_v1.bin"), public.encode_to_vec())?;
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
     std::fs::write(out.join("request_shapes.rs"), request_shapes::generate(&pool)?)?;
     // The maps in these messages are ordered, since plans and reports must not depend on the order of hashes.
-    let ordered = ["StoredLayout", "Ping", "Plan", "ClusterSettings", "NodeDetails", "ShardStatus", "ArchiveEnd"];
+    let ordered = [
+        "StoredLayout",
+        "Ping",
+        "Plan",
+        "ClusterSettings",
+        "NodeDetails",
+        "ShardStatus",
+        "ArchiveEnd",
+        "StoredAccess",
+        "StoredEncryption",
+    ];
     let builder = tonic_prost_build::configure().codec_path("crate::codec::SizedCodec").bytes(".");
     ordered
         .iter()

@@ -71,3 +71,8 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The last backup is twice as old as its schedule allows. See `cirrus backup status`."
+      - alert: CirrusCertificateExpires
+        expr: (cirrus_certificate_expiry_timestamp_seconds > 0) - time() < 7 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires within a week. See `cirrus cert status`."

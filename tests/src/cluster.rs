@@ -7,6 +7,7 @@
 mod changes;
 mod faults;
 mod observed;
+mod security;
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -53,6 +54,10 @@ pub struct ClusterOptions {
     pub worker_threads: Option<usize>,
     /// Further environment variables for the nodes and the command line.
     pub environment: Vec<(String, String)>,
+    /// Whether the cluster has TLS and roles. Its clients and its command line then act as the account `admin`.
+    pub secure: bool,
+    /// Whether the nodes encrypt users' data. `CIRRUS_TEST_ENCRYPTED` makes this the default.
+    pub encrypted: bool,
 }
 
 impl Default for ClusterOptions {
@@ -65,6 +70,8 @@ impl Default for ClusterOptions {
             config: String::new(),
             worker_threads: None,
             environment: Vec::new(),
+            secure: false,
+            encrypted: std::env::var_os("CIRRUS_TEST_ENCRYPTED").is_some(),
         }
     }
 }
@@ -166,7 +173,9 @@ impl TestCluster {
             false => None,
         };
         std::fs::write(directory.path().join("cirrus.toml"), &options.config)?;
-        Ok(TestCluster { nodes, options, network, directory: Some(directory) })
+        let mut cluster = TestCluster { nodes, options, network, directory: Some(directory) };
+        cluster.create_certificates()?;
+        Ok(cluster)
     }
 
     /// Starts all nodes of a prepared cluster, and waits until they are ready.
@@ -179,7 +188,7 @@ impl TestCluster {
 
     fn spawn(&mut self, node_id: u64) -> Result<()> {
         let everyone = self.node_ids().into_iter().map(|id| self.advertised(id)).collect::<Result<Vec<_>>>()?;
-        let advertised = self.advertised(node_id)?;
+        let (advertised, security_flags) = (self.advertised(node_id)?, self.security_flags(node_id)?);
         let node = self.nodes.get_mut(&node_id).with_context(|| format!("there is no node {node_id}"))?;
         ensure!(node.process.is_none(), "node {node_id} runs already");
         let log = OpenOptions::new().create(true).append(true).open(&node.log)?;
@@ -188,6 +197,7 @@ impl TestCluster {
         command
             .arg("serve")
             .args(&node.flags)
+            .args(security_flags)
             .args(["--node-id", &node_id.to_string()])
             .args(["--listen", &node.listen.to_string()])
             .args(["--http-listen", &node.http.to_string()])
@@ -301,7 +311,7 @@ impl TestCluster {
 
     /// Creates a client that sends requests to one node only.
     pub fn node(&self, node_id: u64) -> Result<NodeClient> {
-        NodeClient::new(&self.endpoint(node_id)?, REQUEST_TIMEOUT)
+        NodeClient::with_connector(&self.endpoint(node_id)?, REQUEST_TIMEOUT, self.config_as(&self.admin()?)?.connector)
     }
 
     /// Creates a client for each node, like [`TestCluster::node`].
@@ -311,9 +321,7 @@ impl TestCluster {
 
     /// Creates a Rust client that knows the addresses of all nodes.
     pub async fn client(&self, request_ids: bool) -> Result<Client> {
-        let config =
-            ClientConfig { request_ids, timeout: Duration::from_secs(30), ..ClientConfig::new(self.endpoints()) };
-        Ok(Client::connect(config).await?)
+        Ok(Client::connect(ClientConfig { request_ids, ..self.config_as(&self.admin()?)? }).await?)
     }
 
     fn signal(&self, node_id: u64, signal: Signal) -> Result<()> {

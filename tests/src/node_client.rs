@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use cirrus_machine::Connector;
 use cirrus_proto::v1::cluster_client::ClusterClient;
 use cirrus_proto::v1::key_value_client::KeyValueClient;
 use cirrus_proto::v1::procedures_client::ProceduresClient;
@@ -12,6 +13,7 @@ use cirrus_proto::v1::{
     ReadConsistency, RequestId, ScanRequest, ScanResponse, StatusRequest, StatusResponse, UploadLibraryRequest,
 };
 use cirrus_proto::{Advice, Failure, Reason, was_never_sent};
+use hyper_util::rt::TokioIo;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
@@ -49,15 +51,28 @@ pub struct NodeClient {
 impl NodeClient {
     /// Creates a client. `timeout` limits each request, and reaches the node as the request's deadline.
     pub fn new(address: &str, timeout: Duration) -> Result<NodeClient> {
+        NodeClient::with_connector(address, timeout, Connector::default())
+    }
+
+    /// The same with a connector, which may use TLS.
+    pub fn with_connector(address: &str, timeout: Duration, connector: Connector) -> Result<NodeClient> {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).context("a node's address")?;
-        let channel = endpoint
+        let endpoint = endpoint
             .connect_timeout(Duration::from_secs(1))
             // A paused node keeps its connections open. Without this setting, requests to it would pile up.
             .keep_alive_while_idle(true)
             .http2_keep_alive_interval(Duration::from_secs(2))
             .keep_alive_timeout(Duration::from_secs(5))
-            .tcp_nodelay(true)
-            .connect_lazy();
+            .tcp_nodelay(true);
+        let channel = if connector.is_plain_tcp() {
+            endpoint.connect_lazy()
+        } else {
+            let address = address.to_owned();
+            endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
+                let (connector, address) = (connector.clone(), address.clone());
+                async move { connector.connect(&address).await.map(TokioIo::new) }
+            }))
+        };
         Ok(NodeClient {
             address: address.to_owned(),
             key_value: KeyValueClient::with_interceptor(channel.clone(), WithDeadline(timeout)),

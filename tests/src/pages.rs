@@ -106,6 +106,8 @@ pub struct Reader {
     pub directory: PathBuf,
     /// The addresses of the cluster's nodes, separated by commas.
     pub endpoints: String,
+    /// Further environment variables.
+    pub environment: Vec<(String, String)>,
 }
 
 impl Reader {
@@ -118,6 +120,7 @@ impl Reader {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("exec 2>&1\n{command}")]).current_dir(&self.directory).env("PATH", path);
         shell.env("CIRRUS_ENDPOINTS", &self.endpoints).env("USER", "ada").env_remove("CIRRUS_AUTHOR");
+        shell.envs(self.environment.clone());
         shell.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
         let ended = shell.spawn()?.wait_with_output();
         let output = tokio::time::timeout(Duration::from_secs(60), ended).await.context("it takes over a minute")??;

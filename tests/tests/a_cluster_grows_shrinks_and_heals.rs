@@ -218,7 +218,7 @@ async fn nobody_removes_a_node_past_the_planner_or_fills_the_layout() -> TestRes
     let padded = pb::StoredLayout { expected_nodes: [(9, "x".repeat(200_000))].into(), ..Default::default() };
     for layout in removals.chain([padded]).map(Some) {
         let kind = Some(command::Kind::ChangeLayout(pb::ChangeLayout { layout, ..Default::default() }));
-        let kind = Some(execute_request::Kind::Command(pb::Command { kind }));
+        let kind = Some(execute_request::Kind::Command(pb::Command { kind, caller: None }));
         refusals.push(node.execute(pb::ExecuteRequest { shard_id: 0, kind }).await.err().context("accepted")?);
     }
     for text in ["only the catalog's leader", "an address has 200000 bytes"] {

@@ -95,7 +95,7 @@ async fn ask_for_turns(endpoints: Vec<String>, shard_id: u32, names: Vec<String>
         for node in &nodes {
             for name in &names {
                 let run = RunSchedule { name: name.clone(), ..Default::default() };
-                let command = Command { kind: Some(command::Kind::RunSchedule(run)) };
+                let command = Command::own(command::Kind::RunSchedule(run));
                 let kind = Some(execute_request::Kind::Command(command));
                 let mut node = node.clone();
                 // The nodes refuse most of these requests. A request that they accept must not run a tick twice.

@@ -17,7 +17,7 @@ use tonic::{Request, Status};
 /// Sends a command to a node as another node would.
 async fn execute(address: &str, shard_id: u32, kind: Kind) -> Result<(), Status> {
     let mut node = Internal::connect(format!("http://{address}")).await.unwrap();
-    let command = Command { kind: Some(kind) };
+    let command = Command::own(kind);
     let mut request = Request::new(ExecuteRequest { shard_id, kind: Some(execute_request::Kind::Command(command)) });
     request.set_timeout(Duration::from_secs(20));
     node.execute(request).await.map(|_| ())
@@ -35,7 +35,7 @@ async fn whatever_a_node_is_told() -> TestResult {
 
     for catalog_index in [1_000_000, u64::MAX] {
         for kind in [
-            Kind::RequireCatalog(RequireCatalog { catalog_index, slots: None }),
+            Kind::RequireCatalog(RequireCatalog { security: false, catalog_index, slots: None }),
             Kind::RunSchedule(RunSchedule { name: "none".to_owned(), catalog_index, forget: true, slots: None }),
         ] {
             let refused = execute(&node.address, 1, kind).await.unwrap_err();
@@ -45,7 +45,8 @@ async fn whatever_a_node_is_told() -> TestResult {
         assert_eq!(node.call("library.f", key, &[]).await?, b"ran", "after index {catalog_index}");
     }
     // The leader accepts an index that the catalog has already reached.
-    execute(&node.address, 1, Kind::RequireCatalog(RequireCatalog { catalog_index: 1, slots: None })).await?;
+    execute(&node.address, 1, Kind::RequireCatalog(RequireCatalog { security: false, catalog_index: 1, slots: None }))
+        .await?;
     assert_eq!(node.call("library.f", key, &[]).await?, b"ran");
     Ok(())
 }

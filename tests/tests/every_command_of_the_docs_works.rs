@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::command_line::CommandLine;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::pages::{Reader, Step, steps};
 use rusqlite::Connection;
@@ -95,7 +96,17 @@ const HISTORY: Page = Page {
     varying: &["cirrus backup", "cirrus history", "cirrus watch"],
 };
 
-const PAGES: [Page; 13] = [
+const SECURITY: Page = Page {
+    name: "docs/security.md",
+    nodes: 1,
+    shards: 2,
+    // These need three machines. `an_invitation_admits_one_node` runs them on one.
+    untyped: &["cirrus serve", "cirrus node invite"],
+    varying: &["cirrus usage", "cirrus audit", "cirrus erase-user"],
+};
+
+const PAGES: [Page; 14] = [
+    SECURITY,
     BACKUPS,
     HISTORY,
     README,
@@ -130,12 +141,20 @@ impl Page {
 
     /// Runs the page's commands in a new directory, on a new cluster. Returns the reader, which can run more commands.
     async fn type_all(&self) -> Result<(TestCluster, Reader)> {
-        let options = ClusterOptions { nodes: self.nodes, shards: self.shards, ..ClusterOptions::default() };
+        let secure = self.name == SECURITY.name;
+        let options = ClusterOptions {
+            nodes: self.nodes,
+            shards: self.shards,
+            secure,
+            encrypted: secure,
+            ..ClusterOptions::default()
+        };
         let cluster = TestCluster::start(options).await?;
         cluster.wait_spread().await?;
         let directory = cluster.directory()?.join("reader");
         prepare(&directory)?;
-        let reader = Reader { directory, endpoints: cluster.endpoints().join(",") };
+        let CommandLine { endpoints, environment } = cluster.command_line();
+        let reader = Reader { directory, endpoints, environment };
         let http = cluster.http_address(1)?.to_string();
         for mut step in self.steps()? {
             if let Step::Run { command, .. } = &mut step {
@@ -185,6 +204,12 @@ async fn on_the_page_about_changing_a_cluster() -> TestResult {
 async fn about_backups_and_the_past() -> TestResult {
     BACKUPS.type_all().await?;
     HISTORY.type_all().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn about_security() -> TestResult {
+    SECURITY.type_all().await?;
     Ok(())
 }
 

@@ -41,6 +41,29 @@ pub(crate) fn decode<M: Message + Default>(name: &str, file: &[u8]) -> Result<M,
     M::decode(Bytes::from(message)).map_err(|error| format!("is damaged: {error}"))
 }
 
+/// A fuzz target (crates/fuzz).
+#[doc(hidden)]
+pub fn fuzz_file(bytes: &[u8]) {
+    use cirrus_proto::internal::v1::{ArchiveEnd, ArchiveMarker, Base, LogSegment, Manifest, StatePage};
+    fn both_ways<M: Message + Default>(bytes: &[u8]) {
+        let file = [&MAGIC[..], &[VERSION], bytes].concat();
+        drop(decode::<M>("name", &[&file[..], &checksum("name", &file)].concat()));
+        if let Ok(message) = M::decode(bytes) {
+            assert!(decode::<M>("name", &encode("name", &message)).is_ok());
+        }
+    }
+    let kinds = [
+        both_ways::<ArchiveMarker>,
+        both_ways::<ArchiveEnd>,
+        both_ways::<Base>,
+        both_ways::<Manifest>,
+        both_ways::<LogSegment>,
+        both_ways::<StatePage>,
+    ];
+    kinds[bytes.len() % kinds.len()](bytes);
+    crate::SegmentName::parse(&format!("log/{}", String::from_utf8_lossy(bytes)), 0);
+}
+
 #[cfg(test)]
 mod tests {
     use cirrus_proto::internal::v1::ArchiveMarker;

@@ -28,6 +28,7 @@ mod tests;
 mod verify;
 
 pub use backups::{base_of, end_of};
+pub use format::fuzz_file;
 pub use location::normal_url;
 pub use log::{ArchivedLog, SEGMENT_BYTES, SegmentName, small_end};
 pub use prune::Pruned;

@@ -56,9 +56,7 @@ pub(crate) fn open(url: &str) -> Result<(Arc<dyn ObjectStore>, Path), Failure> {
         let root = Path::parse(url).map_err(|error| unusable(&error))?;
         return Ok((Arc::new(LocalFileSystem::new().with_fsync(true)), root));
     };
-    // This only fails if the provider is installed already.
-    #[allow(deprecated, reason = "the other provider, which has post-quantum algorithms, takes minutes to build")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    cirrus_tls::install_provider();
     let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
     // Nodes try again by themselves, and people want to see the reason soon.
     let retry = RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(10), ..RetryConfig::default() };

@@ -29,6 +29,9 @@ pub(crate) enum BenchCommand {
 /// The arguments of `cirrus bench kv`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct KvArgs {
+    /// The credentials for Cirrus.
+    #[arg(skip)]
+    pub credentials: cirrus_client::Credentials,
     /// The operation that every client repeats.
     #[arg(long = "op", value_enum, default_value_t = Operation::Put)]
     pub operation: Operation,
@@ -83,6 +86,9 @@ pub enum Mode {
 /// The arguments of `cirrus bench sql`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct SqlArgs {
+    /// The credentials for Cirrus.
+    #[arg(skip)]
+    pub credentials: cirrus_client::Credentials,
     /// Number of databases to create. Each is one user's address book.
     #[arg(long, default_value_t = 100_000, value_parser = RangedU64ValueParser::<u32>::new().range(1..=100_000_000))]
     pub databases: u32,

@@ -60,9 +60,15 @@ pub use workload::Operation;
 ///
 /// # Errors
 /// Fails if the target cannot be reached or prepared, if it does not support the operation, or if no operation succeeded.
-pub async fn run(args: BenchArgs, endpoints: Vec<String>, json: bool) -> anyhow::Result<()> {
+pub async fn run(
+    args: BenchArgs,
+    endpoints: Vec<String>,
+    credentials: cirrus_client::Credentials,
+    json: bool,
+) -> anyhow::Result<()> {
     match args.command {
         BenchCommand::Kv(kv) => {
+            let kv = KvArgs { credentials, ..kv };
             let target = match &kv.target {
                 Some(target) => target.clone(),
                 None => Target::cirrus(&endpoints)?,
@@ -73,6 +79,7 @@ pub async fn run(args: BenchArgs, endpoints: Vec<String>, json: bool) -> anyhow:
             report.require_success()
         }
         BenchCommand::Sql(sql) => {
+            let sql = SqlArgs { credentials, ..sql };
             let threads = sql.threads;
             let measuring = async move { sql::measure(&sql, &endpoints).await };
             let (report, _scratch) = on_own_threads(threads, measuring).await?;
@@ -136,7 +143,8 @@ async fn measure_target(args: &KvArgs, target: Target) -> anyhow::Result<Report>
     let plan = load::Plan::new(args)?;
     let measurement = match target.system {
         System::Cirrus => {
-            let driver = CirrusDriver::connect(&target.endpoints, args.connections, plan.patience).await?;
+            let driver =
+                CirrusDriver::connect(&target.endpoints, &args.credentials, args.connections, plan.patience).await?;
             match args.mode {
                 Mode::Unary => load::run(&driver, &plan).await?,
                 Mode::Pipeline => load::run_pipelined(&driver, &plan, args.window).await?,

@@ -133,7 +133,11 @@ async fn measure_all(args: &SqlArgs, endpoints: &[String], scratch: Option<&Path
 
 async fn connect(args: &SqlArgs, endpoints: &[String]) -> anyhow::Result<CirrusDatabases> {
     let patience = Duration::from_secs_f64(args.connect_seconds);
-    CirrusDatabases::new(CirrusDriver::connect(endpoints, args.connections, patience).await?, args.rows).await
+    CirrusDatabases::new(
+        CirrusDriver::connect(endpoints, &args.credentials, args.connections, patience).await?,
+        args.rows,
+    )
+    .await
 }
 
 /// Returns the number of replicas of each data shard.

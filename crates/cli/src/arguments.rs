@@ -4,13 +4,15 @@ mod cluster;
 mod history;
 mod import;
 mod procedures;
+mod security;
+mod serve;
 mod sql;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cirrus_client::{Client, ClientConfig, ClientError};
+use cirrus_client::{Client, ClientConfig, ClientError, Credentials};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::version;
@@ -25,6 +27,11 @@ pub(crate) use import::{ImportCommand, ImportOptions, KeyOptions, Notation};
 pub(crate) use procedures::{
     Author, CallArguments, DeployArguments, LibraryName, LogsArgs, ProcedureCommand, ScheduleArguments, TestArguments,
 };
+pub(crate) use security::{
+    AccountCommand, AuditCommand, AuthCommand, CertCommand, KeyCommand, NodeCommand, QuotaCommand, RoleCommand,
+    SecurityCommand, TokenArgs, TokenCommand,
+};
+pub(crate) use serve::{DevArgs, ServeArgs};
 pub(crate) use sql::{ParameterArguments, SchemaCommand, SqlCommand};
 
 /// A strongly consistent key-value service: its nodes and its client.
@@ -53,6 +60,10 @@ pub(crate) struct Global {
     /// The id of the expected cluster, as shown by `cirrus status`. Nodes of any other cluster refuse the request.
     #[arg(long, global = true, env = "CIRRUS_CLUSTER", value_name = "ID")]
     pub(crate) cluster: Option<String>,
+    /// Connect with TLS: a directory with the cluster's ca.crt, and perhaps your certificate. CIRRUS_TOKEN, or CIRRUS_ACCOUNT with
+    /// CIRRUS_PASSWORD, count before the certificate.
+    #[arg(long, global = true, env = "CIRRUS_CREDENTIALS", value_name = "DIR")]
+    pub(crate) credentials: Option<PathBuf>,
     /// Maximum time for each request, including retries. Reads of the past get at least ten minutes.
     #[arg(long, global = true, value_name = "MS", default_value_t = 10_000)]
     pub(crate) timeout_ms: u64,
@@ -77,6 +88,10 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:7100";
 const PAST_TIMEOUT_MIN: Duration = Duration::from_secs(600);
 
 impl Global {
+    pub(crate) fn credentials(&self) -> Credentials {
+        Credentials { directory: self.credentials.clone(), ..Credentials::from_environment() }
+    }
+
     /// Connects a client that waits long enough for reads of the past.
     pub(crate) async fn client_for_the_past(&self) -> Result<Client, ClientError> {
         let client = self.client().await?;
@@ -86,7 +101,7 @@ impl Global {
     /// Connects a client to the cluster that the flags name.
     pub(crate) async fn client(&self) -> Result<Client, ClientError> {
         let timeout = Duration::from_millis(self.timeout_ms);
-        let defaults = ClientConfig::new(self.endpoints.iter().cloned());
+        let defaults = ClientConfig::new(self.endpoints.iter().cloned()).with_credentials(&self.credentials())?;
         Client::connect(ClientConfig {
             timeout,
             cluster_id: self.cluster.clone(),
@@ -97,7 +112,7 @@ impl Global {
         .await
         .map_err(|error| match self.endpoints.as_slice() {
             // The nodes of `cirrus dev` have other addresses. A newcomer may not know that CIRRUS_ENDPOINTS must name them.
-            [only] if only == DEFAULT_ENDPOINT => {
+            [only] if only == DEFAULT_ENDPOINT && error.failure.is_none() => {
                 let hint = "to reach other nodes, set CIRRUS_ENDPOINTS; `cirrus dev` prints its own";
                 ClientError { message: format!("{} ({hint})", error.message), ..error }
             }
@@ -175,6 +190,8 @@ pub(crate) enum Command {
     /// Query and manage SQLite databases and their schemas.
     #[command(subcommand)]
     Sql(SqlCommand),
+    #[command(flatten)]
+    Security(SecurityCommand),
     /// Measure throughput and latency.
     Bench(cirrus_bench::BenchArgs),
     /// Print a configuration file for `cirrus serve --config`, with every setting explained and commented out.
@@ -192,75 +209,6 @@ pub(crate) enum Command {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ServeArgs {
-    /// This node's id: 1 or higher, and never reused in a cluster. Without it, a node that has no data creates a one-node cluster, which no
-    /// other node can join.
-    #[arg(long)]
-    pub(crate) node_id: Option<u64>,
-    /// The address on which the node listens for gRPC requests. [default: 127.0.0.1:7100]
-    #[arg(long, value_name = "HOST:PORT")]
-    pub(crate) listen: Option<String>,
-    /// The address on which the node listens for HTTP requests, including metrics and probes. [default: 127.0.0.1:7180]
-    #[arg(long, value_name = "HOST:PORT")]
-    pub(crate) http_listen: Option<String>,
-    /// The gRPC address at which clients and other nodes reach this node. [default: the address on which it listens]
-    #[arg(long, value_name = "HOST:PORT")]
-    pub(crate) advertise: Option<String>,
-    /// The node's data directory. [default: ./cirrus-data]
-    #[arg(long, value_name = "DIR")]
-    pub(crate) data_dir: Option<PathBuf>,
-    /// gRPC addresses of the cluster's nodes, which may include this node's own. If this node has no data, it joins their cluster.
-    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,…")]
-    pub(crate) join: Option<Vec<String>>,
-    /// Create a cluster once this many nodes without data, including this one, have found each other through --join. If one of them already
-    /// belongs to a cluster, join that cluster.
-    #[arg(long, value_name = "N")]
-    pub(crate) expect: Option<u32>,
-    /// Number of data shards, if this node creates a cluster. [default: 8]
-    #[arg(long)]
-    pub(crate) shards: Option<u32>,
-    /// The node's failure zone, such as its rack. The replicas of a shard are spread over as many zones as possible.
-    #[arg(long, value_name = "NAME")]
-    pub(crate) zone: Option<String>,
-    /// Keep the way back to the previous version open, until `cirrus upgrade finalize` is run.
-    #[arg(long)]
-    pub(crate) preserve_downgrade: bool,
-    /// Number of threads that serve requests and replicate data. 0: one thread per processor, but only one if there are two processors.
-    /// [default: 0]
-    #[arg(long, value_name = "N")]
-    pub(crate) worker_threads: Option<usize>,
-    /// How the kernel schedules the node's threads. Use batch only if no other program needs the processors.
-    /// [default: normal]
-    #[arg(long, value_enum, value_name = "POLICY")]
-    pub(crate) scheduling: Option<SchedulingPolicy>,
-    /// A TOML file with settings. CIRRUS_* environment variables override it, and flags override both.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) config: Option<PathBuf>,
-    /// Stop when standard input ends, which happens when the parent process dies.
-    #[arg(long, hide = true)]
-    pub(crate) exit_with_parent: bool,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct DevArgs {
-    /// Number of nodes.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
-    pub(crate) nodes: u16,
-    /// The directory for the nodes' data and logs. To resume a cluster, use its directory again.
-    #[arg(long, value_name = "DIR", default_value = ".cirrus-dev")]
-    pub(crate) data_dir: PathBuf,
-    /// The port from which the nodes' ports are counted: node 1 uses this port + 1 for gRPC and + 81 for HTTP, node 2 uses + 2 and + 82.
-    #[arg(long, default_value_t = 7100, value_parser = clap::value_parser!(u16).range(1..=65_300))]
-    pub(crate) base_port: u16,
-    /// Number of data shards of a new cluster. [default: 8]
-    #[arg(long)]
-    pub(crate) shards: Option<u32>,
-    /// How long to wait until the cluster is ready.
-    #[arg(long, value_name = "MS", default_value_t = 60_000)]
-    pub(crate) ready_timeout_ms: u64,
-}
-
-#[derive(Debug, Args)]
 pub(crate) struct GetArgs {
     pub(crate) key: OsString,
     /// How fresh the value must be.
@@ -272,24 +220,6 @@ pub(crate) struct GetArgs {
     /// Print no newline after the value.
     #[arg(short = 'n', long)]
     pub(crate) no_newline: bool,
-}
-
-/// How the kernel schedules a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum SchedulingPolicy {
-    /// Like any other process.
-    Normal,
-    /// A thread that wakes up does not interrupt one that is running.
-    Batch,
-}
-
-impl From<SchedulingPolicy> for cirrus_server::Scheduling {
-    fn from(policy: SchedulingPolicy) -> Self {
-        match policy {
-            SchedulingPolicy::Normal => cirrus_server::Scheduling::Normal,
-            SchedulingPolicy::Batch => cirrus_server::Scheduling::Batch,
-        }
-    }
 }
 
 /// How fresh a read must be.

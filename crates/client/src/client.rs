@@ -56,6 +56,11 @@ impl Client {
         Client { shared: Arc::clone(&self.shared), timeout }
     }
 
+    /// Returns the handle with which the client's token can be replaced.
+    pub fn authorization(&self) -> &crate::Authorization {
+        &self.shared.config.authorization
+    }
+
     /// Returns the maximum time that a request of this client may take.
     pub fn timeout(&self) -> Duration {
         self.timeout

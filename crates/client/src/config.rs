@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use cirrus_machine::{Connector, SystemClock};
 
+use crate::Authorization;
+
 /// Settings that determine how a [`Client`](crate::Client) finds a cluster and talks to it.
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
@@ -33,7 +35,9 @@ pub struct ClientConfig {
     pub backoff_max: Duration,
     /// Minimum time between requests for the shard map.
     pub refresh_interval_min: Duration,
-    /// Opens the connections. Only simulations need another one than the default, which uses TCP.
+    /// The token or the password. [`ClientConfig::with_credentials`] sets it.
+    pub authorization: Authorization,
+    /// Opens the connections. The default uses plain TCP, and [`ClientConfig::with_credentials`] adds TLS.
     pub connector: Connector,
     /// The clock for the time that request ids state. It may be wrong.
     pub clock: SystemClock,
@@ -61,6 +65,7 @@ impl Default for ClientConfig {
             backoff_min: Duration::from_millis(5),
             backoff_max: Duration::from_millis(200),
             refresh_interval_min: Duration::from_millis(100),
+            authorization: Authorization::default(),
             connector: Connector::default(),
             clock: SystemClock::default(),
         }

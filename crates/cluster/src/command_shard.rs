@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     fn shard(kind: Kind) -> Result<u32, Failure> {
-        shard_of_command(&Command { kind: Some(kind) }, &ShardMap::even(8))
+        shard_of_command(&Command::own(kind), &ShardMap::even(8))
     }
 
     fn batch(keys: &[&'static str]) -> Kind {

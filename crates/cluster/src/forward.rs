@@ -12,7 +12,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::cluster_client::ClusterClient;
 use cirrus_proto::v1::{FollowLogsRequest, StatusRequest, StatusResponse, StatusScope};
-use cirrus_proto::{CLUSTER_METADATA, Failure, Reason, was_never_sent};
+use cirrus_proto::{CLUSTER_METADATA, Failure, NODE_METADATA, Reason, was_never_sent};
 use cirrus_replication::{MESSAGE_BYTES_MAX, channel};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
@@ -24,14 +24,15 @@ use tonic::{Code, Status};
 /// Connections to other nodes, opened on first use.
 pub(crate) struct Forwarder {
     connector: Connector,
+    node_id: AsciiMetadataValue,
     /// The id of this node's cluster. All requests carry it, except greetings and requests to join.
     cluster_id: OnceLock<AsciiMetadataValue>,
     channels: Mutex<HashMap<Arc<str>, Channel>>,
 }
 
 impl Forwarder {
-    pub(crate) fn new(connector: Connector) -> Self {
-        Forwarder { connector, cluster_id: OnceLock::new(), channels: Mutex::default() }
+    pub(crate) fn new(connector: Connector, node_id: u64) -> Self {
+        Forwarder { connector, node_id: node_id.into(), cluster_id: OnceLock::new(), channels: Mutex::default() }
     }
 
     /// Sets the cluster id that later requests carry. If a node of another cluster has taken over a member's old address, it refuses these
@@ -46,6 +47,7 @@ impl Forwarder {
     pub(crate) fn request<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         crate::trace_context::pass_on(request.metadata_mut());
+        request.metadata_mut().insert(NODE_METADATA, self.node_id.clone());
         if let Some(cluster_id) = self.cluster_id.get() {
             request.metadata_mut().insert(CLUSTER_METADATA, cluster_id.clone());
         }

@@ -2,7 +2,8 @@
 //!
 //! This crate routes requests to their shard's leader (`routing`, `forward`), serves requests that span shards or nodes (`requests`),
 //! decides where replicas belong (`survey`, `planning`), joins or creates a cluster, and maintains the shards that the node leads
-//! (`upkeep`). It writes backups (`backup`), and reads and restores the past (`history`). `cirrus-evaluator` runs the shards' commands.
+//! (`upkeep`). It writes backups (`backup`), and reads and restores the past (`history`), and keeps roles, certificates and keys
+//! (`security`). `cirrus-evaluator` runs the shards' commands.
 //! This crate does not depend on the gRPC handlers.
 //!
 //! Invariants:
@@ -23,6 +24,7 @@ mod planning;
 mod readiness;
 mod requests;
 mod routing;
+mod security;
 mod shard_map;
 mod start;
 mod stop;
@@ -31,9 +33,11 @@ pub mod trace_context;
 mod upkeep;
 
 pub use cirrus_replication::Timing;
-pub use history::{Follower, RestoreProgress};
+pub use history::{Follower, RestoreProgress, fuzz_position};
 pub use node::{ClusterNode, NodeConfig};
 pub use planning::check_zone;
 pub use requests::MigrationProgress;
+pub use routing::Queued;
 pub use routing::{Route, Routed};
+pub use security::{ClusterKeys, SecurityConfig};
 pub use upkeep::identity::FORMAT_VERSION as DATA_FORMAT;

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use crate::backup::Archiver;
 use crate::forward::Forwarder;
 use crate::routing::LeaderHints;
+use crate::security::{SecurityConfig, SecurityState};
 use crate::survey::SharedSurveys;
 use crate::upkeep::layout::KnownLayout;
 use crate::upkeep::new_replicas::NewReplicaFailures;
@@ -67,6 +68,8 @@ pub struct NodeConfig {
     pub suspension: SuspensionSettings,
     /// Retention and streaming limits for procedure logs.
     pub logs: LogSettings,
+    /// TLS, rights and encryption.
+    pub security: SecurityConfig,
 }
 
 /// The cluster that the node belongs to.
@@ -104,6 +107,7 @@ pub struct ClusterNode {
     pub(crate) archivers: parking_lot::Mutex<BTreeMap<(u64, String), Arc<Archiver>>>,
     /// A copy of the layout's field, which every request needs.
     pub(crate) restore_token: AtomicU64,
+    pub(crate) security: SecurityState,
     pub(crate) surveys: SharedSurveys,
     pub(crate) hints: LeaderHints,
     pub(crate) limits: CurrentLimits,
@@ -147,7 +151,7 @@ impl ClusterNode {
     }
 
     /// Returns the time on the node's clock, in Unix milliseconds.
-    pub(crate) fn now_ms(&self) -> u64 {
+    pub fn now_ms(&self) -> u64 {
         self.replication.clock().now().now_ms
     }
 

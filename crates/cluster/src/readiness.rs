@@ -54,10 +54,12 @@ impl ClusterNode {
             let lost = lost.map(|(shard_id, problem)| format!("shard {shard_id} waits to be filled again: {problem}"));
             let is_laid_out =
                 self.membership.get().is_some_and(|cluster| layout.shards.len() > cluster.first_shard_count as usize);
-            return lost.or_else(|| match is_laid_out {
-                true => self.missing_voter(&layout, &shards),
-                false => self.still_filling(&shards, members.len()),
-            });
+            return lost
+                .or_else(|| match is_laid_out {
+                    true => self.missing_voter(&layout, &shards),
+                    false => self.still_filling(&shards, members.len()),
+                })
+                .or_else(|| self.security_not_ready());
         }
         if let Some((node_id, refusal)) = self.replication.refusals().into_iter().next() {
             return Some(format!("node {node_id} refuses this one: {refusal}"));

@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use cirrus_engine::{slots_of_command, slots_of_query};
 use cirrus_evaluator::catalog::CATALOG_SHARD;
+use cirrus_evaluator::{Claim, Running};
 use cirrus_proto::internal::v1::{
-    Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, Reply, execute_request, execute_response,
+    Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, Reply, command, execute_request,
+    execute_response,
 };
 use cirrus_proto::v1::ReadConsistency;
-use cirrus_proto::{FORWARDED_METADATA, Failure, Reason, feature_level};
+use cirrus_proto::{CALLER_METADATA, FORWARDED_METADATA, Failure, Reason, feature_level};
 use cirrus_replication::{Executed, LeaderView, Node, Shard, Submitted};
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
@@ -49,6 +51,22 @@ pub enum Route {
     Leader(String),
 }
 
+/// A command in its shard's mailbox.
+pub struct Queued {
+    submitted: Submitted,
+    _running: Running,
+}
+
+impl Queued {
+    /// Waits for the reply.
+    ///
+    /// # Errors
+    /// Like [`Submitted::outcome`].
+    pub async fn outcome(self) -> Result<Executed, Failure> {
+        self.submitted.outcome().await
+    }
+}
+
 /// Leaders reported by other nodes. They count while this node has no replica of the shard, or its replica has not learned of a later term,
 /// for example because its disk does not respond.
 #[derive(Default)]
@@ -79,10 +97,14 @@ impl ClusterNode {
     ///
     /// # Errors
     /// Like [`Shard::submit`]; PROCEDURE_SUSPENDED, LIBRARY_BUDGET_EXCEEDED.
-    pub fn submit(&self, shard_id: u32, command: Command, deadline: Instant) -> Option<Result<Submitted, Failure>> {
+    pub fn submit(&self, shard_id: u32, command: Command, deadline: Instant) -> Option<Result<Queued, Failure>> {
         let shard = self.local_leader(shard_id)?;
         let admitted = self.check_open(Some(&command)).and_then(|()| self.evaluators.admit(&shard, &command));
-        Some(admitted.and_then(|()| shard.submit(command, deadline)))
+        Some(admitted.and_then(|()| {
+            let _running =
+                self.evaluators.shares().enter_now(Claim::of_command(&command), &self.evaluators.rights().policy())?;
+            Ok(Queued { submitted: shard.submit(command, deadline)?, _running })
+        }))
     }
 
     /// Runs a command on its shard's leader. If `may_forward` is set, the leader may be another node, and during an election the command
@@ -140,6 +162,12 @@ impl ClusterNode {
         self.check_open(Some(&command))?;
         self.evaluators.admit(shard, &command)?;
         self.evaluators.entry_applied(&command, deadline).await?;
+        let (shares, policy) = (self.evaluators.shares(), self.evaluators.rights().policy());
+        let _running = match &command.kind {
+            // An import that has begun must end before its deadline. Its sender pays afterwards.
+            Some(command::Kind::SqlImport(part)) if part.first_page > 1 => None,
+            _ => Some(shares.enter(Claim::of_command(&command), &policy, deadline).await?),
+        };
         Ok(Routed { value: shard.execute(command, deadline).await?, leader_address: None })
     }
 
@@ -238,10 +266,13 @@ impl ClusterNode {
         }
     }
 
-    /// Wraps a public request for another node of this cluster, marked so that it is not forwarded again.
-    pub fn forwarded<T>(&self, message: T) -> tonic::Request<T> {
+    /// Wraps a caller's public request for another node of this cluster, marked so that it is not forwarded again.
+    pub fn forwarded<T>(&self, caller: &Caller, message: T) -> tonic::Request<T> {
         let mut request = self.forwarder.request(message);
         request.metadata_mut().insert(FORWARDED_METADATA, MetadataValue::from_static("1"));
+        request
+            .metadata_mut()
+            .insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&prost::Message::encode_to_vec(caller)));
         request
     }
 

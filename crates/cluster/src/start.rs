@@ -4,8 +4,9 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
+use cirrus_encryption::Keys;
 use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
-use cirrus_evaluator::{EvaluatorSettings, Evaluators};
+use cirrus_evaluator::{EvaluatorSettings, Evaluators, RightsSettings};
 use cirrus_machine::Disk;
 use cirrus_proto::internal::v1::NodeIdentity;
 use cirrus_proto::limits::CurrentLimits;
@@ -67,13 +68,25 @@ impl ClusterNode {
                 ),
             ));
         }
-        let evaluators = Arc::new(Evaluators::new(EvaluatorSettings {
-            node_id: config.node_id,
-            limits: config.limits,
-            sql: config.sql,
-            suspension: config.suspension,
-            logs: config.logs,
-        })?);
+        check_security(&config, identity.as_ref())?;
+        let encrypts = config.security.encryption.is_some();
+        let keys = if encrypts { Keys::encrypting() } else { Keys::default() };
+        let rights = RightsSettings {
+            needs_administrator: config.security.needs_tls,
+            audit: config.security.audit,
+            keys: keys.clone(),
+        };
+        let evaluators = Arc::new(Evaluators::new(
+            EvaluatorSettings {
+                fair_shares: config.security.fair_shares,
+                node_id: config.node_id,
+                limits: config.limits,
+                sql: config.sql,
+                suspension: config.suspension,
+                logs: config.logs,
+            },
+            rights,
+        )?);
         schedule_metrics::describe();
         state_metrics::describe();
         let limits = CurrentLimits::from(config.limits);
@@ -90,6 +103,7 @@ impl ClusterNode {
                 timing: config.timing.clone(),
                 limits: limits.clone(),
                 storage: config.storage.clone(),
+                keys,
                 machine: config.machine.clone(),
                 disk_usage: disk_usage_of(disk.clone(), config.data_dir.clone()),
             },
@@ -98,15 +112,18 @@ impl ClusterNode {
         // The log has already recorded the owner: the node's incarnation, and how many times it has started. If the node crashes before it
         // writes the file IDENTITY, the log has counted one more start than the file, which the next start accepts.
         let owner = replication.owner();
-        let identity = NodeIdentity { node_id: config.node_id, owner: Some(owner), ..identity.unwrap_or_default() };
+        let identity =
+            NodeIdentity { node_id: config.node_id, owner: Some(owner), encrypts, ..identity.unwrap_or_default() };
         identity::store(&*disk, &config.data_dir, &identity)?;
         replication.raise_feature_level(identity.feature_level);
-        let connector = config.machine.connector.clone();
+        evaluators.rights().use_clock(replication.clock());
+        let forwarder = Forwarder::new(config.machine.connector.clone(), config.node_id);
         let node = Arc::new(ClusterNode {
             config,
             replication,
             evaluators,
-            forwarder: Forwarder::new(connector),
+            forwarder,
+            security: Default::default(),
             membership: OnceLock::new(),
             joining: tokio::sync::Mutex::new(()),
             found_nodes: parking_lot::Mutex::default(),
@@ -149,6 +166,7 @@ impl ClusterNode {
         tasks.spawn(schedule_runner::run(node.clone()));
         tasks.spawn(node.evaluators.clone().tidy_up());
         drop(tasks);
+        node.start_security();
         Ok(node)
     }
 }
@@ -171,6 +189,39 @@ impl ClusterNode {
              join. Remove the directory to create or join a cluster with others. To keep its data, start without --node-id, --join and --expect"
         );
         Err(Failure::new(Reason::NodeConflict, text))
+    }
+}
+
+/// Checks that the certificate and the settings for encryption fit the node and its data.
+fn check_security(config: &NodeConfig, identity: Option<&NodeIdentity>) -> Result<(), Failure> {
+    let conflict = |text: String| Err(Failure::new(Reason::NodeConflict, text));
+    let (identity, directory) =
+        (identity.filter(|identity| !identity.cluster_id.is_empty()), config.data_dir.display());
+    if let Some(tls) = &config.security.tls {
+        let (names, path) = (tls.certificate().and_then(|own| own.names), tls.files().path().display());
+        let Some((cluster_id, holder)) = names else {
+            return conflict(format!(
+                "the certificate in {path} lacks the URI cirrus://CLUSTER/node/{}",
+                config.node_id
+            ));
+        };
+        if holder != cirrus_tls::Holder::Node(config.node_id) {
+            return conflict(format!("{path} has the certificate of {holder}, but this is node {}", config.node_id));
+        }
+        if let Some(own) = identity.map(|identity| &identity.cluster_id).filter(|own| **own != cluster_id) {
+            return conflict(format!(
+                "{path} has a certificate for cluster {cluster_id}, but {directory} belongs to {own}: `cirrus cert init --cluster {own}`"
+            ));
+        }
+    }
+    match identity.map(|identity| (identity.encrypts, config.security.encryption.is_some())) {
+        Some((true, false)) => {
+            conflict(format!("{directory} is encrypted: set encryption.key_dir or encryption.key_command"))
+        }
+        Some((false, true)) => conflict(format!(
+            "{directory} belongs to a cluster that does not encrypt. To encrypt its data, restore a backup into a new cluster that does"
+        )),
+        _ => Ok(()),
     }
 }
 

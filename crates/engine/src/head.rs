@@ -26,6 +26,8 @@ pub struct ShardHead {
     /// A node may evaluate this shard's procedure calls only after its replica of the catalog (shard 0) has applied the log up to this
     /// index.
     pub catalog_index: u64,
+    /// The same for all requests, since rights or keys changed at this index. 0: they never did.
+    pub security_index: u64,
     /// Number of stored values with an expiry, including expired ones.
     pub expiring_values: u64,
     /// The shard's slots, if it has taken part in a split. Otherwise no shard map, however old, sends it the keys of another shard.
@@ -59,15 +61,16 @@ impl ShardHead {
     }
 
     fn decode(stored: Bytes) -> Result<ShardHead, Failure> {
-        let StoredHead { clock_ms, revision, catalog_index, expiring_values, own_slots } =
+        let StoredHead { clock_ms, revision, catalog_index, security_index, expiring_values, own_slots } =
             StoredHead::decode(stored).map_err(|error| Failure::internal(format!("the stored head: {error}")))?;
-        Ok(ShardHead { clock_ms, revision, catalog_index, expiring_values, own_slots, guard: None })
+        Ok(ShardHead { clock_ms, revision, catalog_index, security_index, expiring_values, own_slots, guard: None })
     }
 
     /// Returns the effect that stores the head.
     pub fn effect(&self) -> Effect {
-        let ShardHead { clock_ms, revision, catalog_index, expiring_values, own_slots, guard: _ } = *self;
-        let stored = StoredHead { clock_ms, revision, catalog_index, expiring_values, own_slots };
+        let ShardHead { clock_ms, revision, catalog_index, security_index, expiring_values, own_slots, guard: _ } =
+            *self;
+        let stored = StoredHead { clock_ms, revision, catalog_index, security_index, expiring_values, own_slots };
         effect::put(Table::Meta, Bytes::from_static(Self::KEY), stored.encode_to_vec().into())
     }
 

@@ -67,7 +67,7 @@ pub use memory::MemoryView;
 pub use number::parse_integer;
 pub use overlay::{Overlaid, Overlay};
 pub use reads::{get, shard_scan};
-pub use record::record_of;
+pub use record::{cause, record_of};
 pub use transaction::{Savepoint, Transaction, Value};
 pub use validate::{named_database, statements, validate};
 pub use view::{View, ViewError, Visit};

@@ -2,7 +2,7 @@
 
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
-use cirrus_proto::internal::v1::{Command, CommandRecord};
+use cirrus_proto::internal::v1::{Command, CommandRecord, SecurityRecord};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::Cause;
 
@@ -11,6 +11,9 @@ use crate::{databases, keys, sessions};
 /// Returns a command's record, without the procedure and the number of effects. It shares the command's memory.
 pub fn record_of(command: &Command) -> CommandRecord {
     let mut record = CommandRecord { cause: cause(command).into(), ..CommandRecord::default() };
+    if let Some(caller) = command.caller.as_ref().filter(|caller| !caller.is_anonymous()) {
+        record.caller = caller.label();
+    }
     if let Some(id) = sessions::request_id(command) {
         (record.client_id, record.sequence) = (id.client_id.clone(), id.sequence);
     }
@@ -26,7 +29,8 @@ pub fn record_of(command: &Command) -> CommandRecord {
     record
 }
 
-fn cause(command: &Command) -> Cause {
+/// Returns the kind of a command, as the history names it.
+pub fn cause(command: &Command) -> Cause {
     let Some(kind) = &command.kind else { return Cause::Unspecified };
     match kind {
         Kind::Put(_) => Cause::Put,
@@ -42,6 +46,8 @@ fn cause(command: &Command) -> Cause {
         Kind::SqlUpgrade(_) => Cause::SqlUpgrade,
         Kind::SweepExpired(_) | Kind::SweepPages(_) => Cause::Expiry,
         Kind::Load(_) | Kind::RestoreUser(_) => Cause::Restore,
+        Kind::RemoveErased(_) => Cause::Delete,
+        Kind::ReplaceRecord(request) if request.record() == SecurityRecord::Access => Cause::Definition,
         Kind::UploadLibrary(_)
         | Kind::DeleteLibrary(_)
         | Kind::ActivateLibrary(_)
@@ -55,6 +61,7 @@ fn cause(command: &Command) -> Cause {
         Kind::RegisterNode(_)
         | Kind::CreateCluster(_)
         | Kind::ChangeLayout(_)
+        | Kind::ReplaceRecord(_)
         | Kind::RequireCatalog(_)
         | Kind::SplitShard(_)
         | Kind::SweepLeftovers(_)

@@ -5,7 +5,7 @@ use cirrus_proto::internal::v1::{Effect, Table};
 use cirrus_proto::routing::{routing_key, slot};
 use cirrus_proto::{Failure, Reason};
 
-use crate::encoding::decode_value;
+use crate::encoding::{decode_expiry_key, decode_value};
 use crate::head::Guard;
 use crate::{Transaction, Value, effect};
 
@@ -28,6 +28,24 @@ pub fn load(effect: &Effect, tx: &mut Transaction<'_>) -> Result<(), Failure> {
     }
     tx.write_unlimited(effect.table(), key, stored);
     Ok(())
+}
+
+/// Deletes an entry whose data key was destroyed, or such a value's entry in the expiry index. Leaves what was written since.
+pub fn remove_erased(table: Table, key: &Bytes, tx: &mut Transaction<'_>) -> Result<(), Failure> {
+    if table == Table::Expiry {
+        let (expires_at_ms, of) = decode_expiry_key(key)?;
+        if tx.read(table, key)?.is_some() && tx.stored(of)?.is_none_or(|value| value.expires_at_ms != expires_at_ms) {
+            tx.move_expiry(&key.slice_ref(of), expires_at_ms, 0);
+        }
+    } else if matches!(table, Table::Data | Table::Sql) && tx.read(table, key)?.is_none() {
+        tx.write_unlimited(table, key.clone(), None);
+    }
+    Ok(())
+}
+
+/// Returns the user of an entry in the expiry index.
+pub fn user_of_expiry(key: &[u8]) -> Option<&[u8]> {
+    decode_expiry_key(key).ok().map(|(_, key)| routing_key(key))
 }
 
 /// Makes all later versions higher than this one.

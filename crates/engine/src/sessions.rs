@@ -55,6 +55,7 @@ use sha2::{Digest, Sha256};
 use crate::Transaction;
 use crate::sweep::{Budget, first_keys};
 
+pub use self::layout::is_reply_key;
 pub use self::merge::merge;
 
 /// Maximum number of acknowledged replies that one request removes. It is above 1, so that a backlog shrinks.
@@ -62,6 +63,7 @@ const DROPS_PER_REQUEST: usize = 16;
 
 /// Maximum length of a client id, in bytes.
 const CLIENT_ID_BYTES_MAX: usize = 64;
+const CALLER_HASH_BYTES: usize = 12;
 
 /// Whether a command is new, according to its request id.
 #[derive(Clone, Debug, PartialEq)]
@@ -109,6 +111,8 @@ pub fn request_id(command: &Command) -> Option<&RequestId> {
         | Kind::SweepPages(_)
         | Kind::CreateCluster(_)
         | Kind::ChangeLayout(_)
+        | Kind::ReplaceRecord(_)
+        | Kind::RemoveErased(_)
         | Kind::RequireCatalog(_)
         | Kind::SplitShard(_)
         | Kind::SweepLeftovers(_)
@@ -126,14 +130,15 @@ pub fn request_id(command: &Command) -> Option<&RequestId> {
 pub fn admit(tx: &mut Transaction<'_>, command: &Command) -> Result<Admission, Failure> {
     let Some(id) = request_id(command) else { return Ok(Admission::New) };
     check_request_id(id)?;
-    let session = load(tx, &id.client_id)?;
+    let client_id = session_id(command, id);
+    let session = load(tx, &client_id)?;
     let fingerprint = fingerprint(command);
     if let Some(session) = &session {
         if id.sequence < session.acknowledged_below {
             return Err(expired(id, session));
         }
         if session.kept_sequences.binary_search(&id.sequence).is_ok() {
-            return repeat(tx, id, &fingerprint).map(|reply| Admission::Repeat(Box::new(reply)));
+            return repeat(tx, &client_id, id, &fingerprint).map(|reply| Admission::Repeat(Box::new(reply)));
         }
         let acknowledged_below = session.acknowledged_below.max(id.acknowledged_below);
         let acknowledged = session.kept_sequences.partition_point(|sequence| *sequence < acknowledged_below);
@@ -143,7 +148,7 @@ pub fn admit(tx: &mut Transaction<'_>, command: &Command) -> Result<Admission, F
         }
     }
     check_sent_at(tx, id)?;
-    tx.set_admitted(Admitted { client_id: id.client_id.clone(), sequence: id.sequence, fingerprint, session });
+    tx.set_admitted(Admitted { client_id, sequence: id.sequence, fingerprint, session });
     Ok(Admission::New)
 }
 
@@ -155,7 +160,7 @@ pub fn remember(tx: &mut Transaction<'_>, command: &Command, reply: &Reply) -> R
         return Err(Failure::internal("a reply is kept already under the request id"));
     };
     let now_ms = tx.now_ms();
-    let client_id = &id.client_id;
+    let client_id = &admitted.client_id;
     let last_used_minute = admitted.session.as_ref().map(|session| layout::minute(session.last_used_ms));
     let mut session = admitted.session.unwrap_or_default();
     session.acknowledged_below = session.acknowledged_below.max(id.acknowledged_below);
@@ -268,7 +273,7 @@ fn drop_acknowledged(tx: &mut Transaction<'_>, client_id: &[u8], session: &mut S
 /// Takes the result of [`admit`], so that the request is not hashed and looked up again. Calls `admit` again if that result came from
 /// another transaction. Returns `None` if the request is not new.
 fn take_admitted(tx: &mut Transaction<'_>, id: &RequestId, command: &Command) -> Result<Option<Admitted>, Failure> {
-    let same = |admitted: &Admitted| admitted.sequence == id.sequence && admitted.client_id == id.client_id;
+    let same = |admitted: &Admitted| admitted.sequence == id.sequence && admitted.client_id.starts_with(&id.client_id);
     if let Some(admitted) = tx.take_admitted().filter(same) {
         return Ok(Some(admitted));
     }
@@ -284,9 +289,20 @@ fn load(tx: &Transaction<'_>, client_id: &[u8]) -> Result<Option<StoredSession>,
     decoded.map_err(|error| Failure::internal(format!("a stored session: {error}")))
 }
 
-fn repeat(tx: &Transaction<'_>, id: &RequestId, fingerprint: &[u8; 32]) -> Result<Reply, Failure> {
-    let Some(stored) = tx.read(Table::Sessions, &layout::reply_key(&id.client_id, id.sequence))? else {
-        return Err(Failure::internal("a session names a reply that is not stored"));
+/// Returns the name of a client's session. Callers cannot reach each other's sessions, even if they know or guess the client id.
+fn session_id(command: &Command, id: &RequestId) -> Bytes {
+    let Some(caller) = command.caller.as_ref().filter(|caller| !caller.is_anonymous()) else {
+        return id.client_id.clone();
+    };
+    let hash = Sha256::new().chain_update([caller.kind as u8]).chain_update((caller.name.len() as u32).to_be_bytes());
+    let hash = hash.chain_update(&caller.name).chain_update(&caller.only_user).finalize();
+    [&id.client_id, &hash[..CALLER_HASH_BYTES]].concat().into()
+}
+
+fn repeat(tx: &Transaction<'_>, client_id: &[u8], id: &RequestId, fingerprint: &[u8; 32]) -> Result<Reply, Failure> {
+    let Some(stored) = tx.read(Table::Sessions, &layout::reply_key(client_id, id.sequence))? else {
+        let text = format!("sequence {} took effect, but its reply was erased with its user", id.sequence);
+        return Err(Failure::new(Reason::RequestIdExpired, text));
     };
     let corrupt = |error| Failure::internal(format!("a kept reply: {error}"));
     let kept = StoredReply::decode(stored).map_err(corrupt)?;
@@ -308,7 +324,7 @@ fn remove(tx: &mut Transaction<'_>, key: Bytes) {
 /// Returns the SHA-256 of the command without its request id. Equal commands have equal bytes, since prost encodes fields in the order of
 /// their numbers. Map fields would have no fixed order, but no command with an id has any.
 fn fingerprint(command: &Command) -> [u8; 32] {
-    let mut bare = command.clone();
+    let mut bare = Command { kind: command.kind.clone(), caller: None };
     match &mut bare.kind {
         Some(Kind::Put(request)) => request.request_id = None,
         Some(Kind::Delete(request)) => request.request_id = None,
@@ -336,6 +352,8 @@ fn fingerprint(command: &Command) -> [u8; 32] {
             | Kind::SweepPages(_)
             | Kind::CreateCluster(_)
             | Kind::ChangeLayout(_)
+            | Kind::ReplaceRecord(_)
+            | Kind::RemoveErased(_)
             | Kind::RequireCatalog(_)
             | Kind::SplitShard(_)
             | Kind::SweepLeftovers(_)

@@ -53,8 +53,8 @@ fn sweep_values(tx: &mut Transaction<'_>, budget: &mut Budget) -> Result<bool, F
         let key = index_key.slice_ref(key);
         match tx.stored(&key)? {
             Some(stored) if stored.expires_at_ms == expires_at_ms => tx.sweep_value(key, &stored),
-            // No stored value has this expiry, so there is only the index entry to remove.
-            _ => tx.write_unlimited(Table::Expiry, index_key, None),
+            // The value was erased, so there is only the index entry to remove.
+            _ => tx.move_expiry(&key, expires_at_ms, 0),
         }
         budget.spend();
     }

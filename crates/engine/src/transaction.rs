@@ -115,6 +115,16 @@ impl<'v> Transaction<'v> {
         self.head.catalog_index = self.head.catalog_index.max(catalog_index);
     }
 
+    /// Like [`Self::require_catalog`], but for all later requests.
+    pub fn require_security(&mut self, catalog_index: u64) {
+        self.head.security_index = self.head.security_index.max(catalog_index);
+    }
+
+    /// Like [`Self::read`], but ignores the transaction's own writes.
+    pub fn read_before(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Failure> {
+        Ok(self.view.get(table, key)?)
+    }
+
     /// Returns the value stored under a key in a table, exactly as it was written.
     pub fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Failure> {
         match self.writes.get(table, key) {

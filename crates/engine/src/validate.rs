@@ -112,6 +112,8 @@ pub fn validate(command: &Command, limits: &Limits) -> Result<(), Failure> {
             | Kind::RegisterNode(_)
             | Kind::CreateCluster(_)
             | Kind::ChangeLayout(_)
+            | Kind::ReplaceRecord(_)
+            | Kind::RemoveErased(_)
             | Kind::RequireCatalog(_),
         ) => Ok(()),
         None => Err(Failure::invalid_field("kind", "no command is set")),

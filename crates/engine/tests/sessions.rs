@@ -140,7 +140,7 @@ fn a_procedures_own_error_is_remembered_like_any_reply() {
         request_id: request_id("c", 1, 0),
         ..Default::default()
     };
-    let command = Command { kind: Some(Kind::Call(call)) };
+    let command = Command::own(Kind::Call(call));
     let metadata = HashMap::from([("line".to_owned(), "3".to_owned())]);
     let failure = CommandFailure { reason: "PROCEDURE_FAILED".into(), message: "no".into(), metadata };
     let reply = Reply { kind: Some(reply::Kind::Failure(failure)) };
@@ -160,7 +160,7 @@ fn a_procedures_own_error_is_remembered_like_any_reply() {
 #[test]
 fn a_reply_can_be_remembered_in_another_transaction_than_the_admitting_one() {
     let view = cirrus_engine::MemoryView::new();
-    let command = Command { kind: Some(incr("c", 1, 0)) };
+    let command = Command::own(incr("c", 1, 0));
     let mut tx = Transaction::new(&view, ShardHead::default(), &Limits::DEFAULT);
     assert_eq!(sessions::admit(&mut tx, &command).unwrap(), Admission::New);
     let mut tx = Transaction::new(&view, ShardHead::default(), &Limits::DEFAULT);

@@ -21,7 +21,7 @@ use cirrus_proto::v1::{
 use shard::{bytes, condition, delete, increment, put, request_id};
 
 fn command(kind: Kind) -> Command {
-    Command { kind: Some(kind) }
+    Command::own(kind)
 }
 
 fn write(operation: write_operation::Operation) -> WriteOperation {
@@ -253,7 +253,10 @@ fn what_is_wrong_is_refused_with_its_reason_and_field() {
         let failure = validate(&command(kind), &Limits::DEFAULT).unwrap_err();
         assert_eq!((failure.reason, failure.metadata["field"].as_str()), (reason, field), "{failure}");
     }
-    assert_eq!(validate(&Command { kind: None }, &Limits::DEFAULT).unwrap_err().reason, Reason::InvalidField);
+    assert_eq!(
+        validate(&Command { kind: None, caller: None }, &Limits::DEFAULT).unwrap_err().reason,
+        Reason::InvalidField
+    );
 }
 
 #[test]

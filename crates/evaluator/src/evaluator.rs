@@ -1,9 +1,11 @@
 //! The evaluator of one shard. Runs key-value commands, procedure calls, schedules, SQL and, on shard 0, the catalog's commands. A command
 //! with a request id takes effect at most once.
 
+mod guarded;
 mod restores;
 mod scheduled;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use cirrus_engine::sessions::{self, Admission};
@@ -16,23 +18,29 @@ use cirrus_proto::v1::CallResponse;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Evaluated, Evaluator, Place, Stopped};
 
-use crate::calls::{Caller, Calling};
+use crate::calls::{CallRunner, Calling};
 use crate::catalog::{self, CATALOG_SHARD, CatalogHandle, library_changes, schedules, schemas};
 use crate::databases::{Owner, Schemas, SqlCommands};
+use crate::rights::Rights;
+use crate::shares::{Shares, StoredBytes};
 
 /// One shard's evaluator. It owns the shard's Luau VMs and open SQLite databases.
 pub(crate) struct ShardEvaluator {
     shard_id: u32,
-    calls: Caller,
+    calls: CallRunner,
     sql: SqlCommands,
     catalog: Arc<CatalogHandle>,
+    rights: Arc<Rights>,
+    shares: Arc<Shares>,
+    stored: Arc<StoredBytes>,
 }
 
 impl ShardEvaluator {
     pub(crate) fn new(shard_id: u32, calling: &Calling, sql: SqlLimits) -> Self {
         let catalog = calling.catalog.clone();
         let sql = SqlCommands::new(Owner::Shard(shard_id), sql, Schemas::Catalog(catalog.clone()));
-        ShardEvaluator { shard_id, calls: Caller::new(shard_id, calling), sql, catalog }
+        let Calling { rights, shares, stored, .. } = calling.clone();
+        ShardEvaluator { shard_id, calls: CallRunner::new(shard_id, calling), sql, catalog, rights, shares, stored }
     }
 
     /// Returns the handle with which other threads can watch and kill the running call.
@@ -50,6 +58,9 @@ impl ShardEvaluator {
             (Some(Kind::RequireCatalog(request)), _) => {
                 self.catalog.check_applied(request.catalog_index)?;
                 transaction.require_catalog(request.catalog_index);
+                if request.security {
+                    transaction.require_security(request.catalog_index);
+                }
                 Ok(evaluated(reply::Kind::Done(pb::Done {})))
             }
             (Some(Kind::Load(request)), shard_id) if request.slots.is_none() == (shard_id == CATALOG_SHARD) => {
@@ -71,6 +82,7 @@ impl ShardEvaluator {
             Kind::CreateCluster(request) => catalog::create_cluster(request, transaction)?,
             Kind::RegisterNode(request) => catalog::register_node(request, transaction)?,
             Kind::ChangeLayout(request) => catalog::change_layout(request, transaction)?,
+            Kind::ReplaceRecord(request) => catalog::replace_record(request, transaction)?,
             Kind::UploadLibrary(request) => library_changes::upload(request, transaction)?,
             Kind::DeleteLibrary(request) => library_changes::delete(request, transaction)?,
             Kind::ActivateLibrary(request) => library_changes::activate(request, transaction)?,
@@ -103,6 +115,7 @@ impl ShardEvaluator {
             }
             Kind::SweepPages(_) => reply::Kind::Sweep(cirrus_sql::sweep_page_sets(transaction)?),
             Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
+            Kind::RemoveErased(request) => restores::remove_erased(request, transaction)?,
             Kind::Batch(request) if has_sql(request) => self.sql.batch(request, transaction)?,
             Kind::SqlExecute(command) => self.sql.execute(command, transaction)?,
             Kind::SqlRemove(command) => self.sql.remove(command, transaction)?,
@@ -148,10 +161,8 @@ impl ShardEvaluator {
         sessions::remember(transaction, command, &evaluated.reply)?;
         Ok(evaluated)
     }
-}
 
-impl Evaluator for ShardEvaluator {
-    fn evaluate(
+    fn run_unguarded(
         &mut self,
         command: &Command,
         transaction: &mut Transaction<'_>,
@@ -163,6 +174,26 @@ impl Evaluator for ShardEvaluator {
             }
             _ => self.admit_and_run(command, transaction, place),
         }
+    }
+}
+
+impl Evaluator for ShardEvaluator {
+    fn evaluate(
+        &mut self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+        place: Place,
+    ) -> Result<Evaluated, Stopped> {
+        // These commands bring the rights and the keys, so they cannot wait for them.
+        let is_upkeep = self.shard_id == CATALOG_SHARD || matches!(command.kind, Some(Kind::RequireCatalog(_)));
+        match is_upkeep && command.caller.is_none() {
+            true => self.run_unguarded(command, transaction, place),
+            false => self.run_guarded(command, transaction, place),
+        }
+    }
+
+    fn sealed_for<'a>(&self, command: &'a Command, effect: &'a pb::Effect) -> Option<Cow<'a, [u8]>> {
+        guarded::sealed_for(command, effect)
     }
 
     fn may_run_long(&self, command: &Command) -> bool {
@@ -180,6 +211,8 @@ impl Evaluator for ShardEvaluator {
                 | Kind::SweepPages(_)
                 | Kind::Load(_)
                 | Kind::RestoreUser(_)
+                | Kind::RemoveErased(_)
+                | Kind::ReplaceRecord(_)
                 | Kind::UploadLibrary(_),
             ) => true,
             _ => false,

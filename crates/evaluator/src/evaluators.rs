@@ -23,6 +23,8 @@ use crate::databases;
 use crate::evaluator::ShardEvaluator;
 use crate::governor::{self, Governor, SuspensionSettings};
 use crate::reads::{ReadCalls, ReadPool, Reader, SqlReads, stream_query};
+use crate::rights::{Rights, RightsSettings};
+use crate::shares::{Shares, StoredBytes};
 
 /// The settings that all evaluators of a node share.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +39,8 @@ pub struct EvaluatorSettings {
     pub suspension: SuspensionSettings,
     /// Retention and streaming limits for procedure logs.
     pub logs: LogSettings,
+    /// Whether callers and users that take more than their share wait for the others.
+    pub fair_shares: bool,
 }
 
 /// All evaluators of a node.
@@ -52,7 +56,7 @@ impl Evaluators {
     ///
     /// # Errors
     /// INVALID_FIELD for impossible limits, INTERNAL if SQLite cannot be used.
-    pub fn new(settings: EvaluatorSettings) -> Result<Evaluators, Failure> {
+    pub fn new(settings: EvaluatorSettings, rights: RightsSettings) -> Result<Evaluators, Failure> {
         // Report impossible limits or an unusable SQLite before any shard starts.
         cirrus_sql::Databases::new(settings.sql)?;
         call_metrics::describe();
@@ -62,12 +66,18 @@ impl Evaluators {
         let procedures = Arc::new(KnownProcedures::default());
         let governor = Arc::new(Governor::new(settings.suspension, procedures.clone()));
         let log_book = LogBook::new(settings.node_id, settings.logs);
-        let calling = Calling { limits: settings.limits, catalog: catalog.clone(), procedures, governor, log_book };
+        let rights = Arc::new(Rights::new(rights, catalog.clone()));
+        let shares = Arc::new(Shares::new(settings.fair_shares, settings.limits.mailbox_commands));
+        let (limits, stored) = (settings.limits, Arc::default());
+        let calling =
+            Calling { limits, catalog: catalog.clone(), procedures, governor, log_book, rights, shares, stored };
         let controls = Arc::new(CallControls::default());
         let reader = Reader {
             limits: settings.limits,
             calls: ReadCalls::new(calling.clone(), controls.clone(), settings.sql),
-            databases: SqlReads::new(settings.sql, catalog),
+            databases: SqlReads::new(settings.sql, catalog, calling.shares.clone()),
+            rights: calling.rights.clone(),
+            shares: calling.shares.clone(),
             disk: ReadPool::new("read"),
         };
         Ok(Evaluators { settings, calling, controls, reader })
@@ -85,9 +95,24 @@ impl Evaluators {
         self.calling.catalog.set(replication, shard_count);
     }
 
-    /// Periodically drops the governor's idle entries, until the node stops.
+    /// Periodically drops idle entries of the governor and the shares, until the node stops.
     pub async fn tidy_up(self: Arc<Self>) {
-        governor::tidy_up(&self.calling.governor).await;
+        tokio::join!(governor::tidy_up(&self.calling.governor), self.calling.shares.tidy_up());
+    }
+
+    /// Returns the rights and keys that are in force.
+    pub fn rights(&self) -> &Rights {
+        &self.calling.rights
+    }
+
+    /// Returns the callers' and users' shares of this node.
+    pub fn shares(&self) -> &Arc<Shares> {
+        &self.calling.shares
+    }
+
+    /// Returns the bytes that users have stored.
+    pub fn stored(&self) -> &StoredBytes {
+        &self.calling.stored
     }
 
     /// Refuses a call immediately if it would be refused when its turn comes. This node must lead the shard.

@@ -2,10 +2,12 @@
 //!
 //! This crate owns the evaluator that every shard's executor calls (`evaluator`), procedure calls (`calls`) and their admission
 //! (`governor`), databases (`databases`), reads of a replica (`reads`), and the catalog, including this node's replica of it (`catalog`).
-//! The rest of the node uses [`Evaluators`]. This crate knows nothing about other nodes or who leads.
+//! It decides whether a caller may run a request (`rights`), and when (`shares`). The rest of the node uses
+//! [`Evaluators`]. This crate knows nothing about other nodes or who leads.
 //!
 //! Invariants:
 //! - A request whose id was already answered gets the same answer again, even if the governor would now refuse the call.
+//! - No request is decided by older rights than its shard's log requires.
 //! - No call uses an older catalog than its shard's log requires.
 //!
 //! On a request's path, the executor of `cirrus-replication` calls this crate. The next stops are `cirrus-engine`, `cirrus-procedures` and
@@ -19,10 +21,16 @@ pub mod databases;
 mod evaluator;
 mod evaluators;
 mod governor;
+mod owners;
 mod reads;
+mod rights;
+mod shares;
 mod token_bucket;
 
 pub use calls::{CallId, LogSettings, last_of};
 pub use evaluators::{EvaluatorSettings, Evaluators};
 pub use governor::SuspensionSettings;
+pub use owners::owner_of;
 pub use reads::{await_consistency, check_user, export_database};
+pub use rights::{Rights, RightsSettings};
+pub use shares::{Claim, Running, Shares, StoredBytes};

@@ -14,37 +14,46 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Opens a simulated connection to an address.
-pub type DialFn = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> + Send + Sync>;
+/// Opens a connection to an address. If a node's id is given, only that node may answer.
+pub type DialFn = Arc<dyn Fn(String, Option<u64>) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> + Send + Sync>;
 
-/// Opens connections: over TCP by default, or as the simulator wants.
+/// Opens connections: over plain TCP by default, or with a function that adds TLS or simulates the network.
 #[derive(Clone, Default)]
-pub struct Connector(Option<DialFn>);
+pub struct Connector {
+    dial: Option<DialFn>,
+    node_id: Option<u64>,
+}
 
 impl std::fmt::Debug for Connector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(if self.0.is_some() { "simulated connections" } else { "TCP" })
+        f.write_str(if self.is_plain_tcp() { "TCP" } else { "TLS or simulated connections" })
     }
 }
 
 impl Connector {
-    /// Creates a connector for simulated connections.
-    pub fn simulated(dial: DialFn) -> Self {
-        Connector(Some(dial))
+    /// Creates a connector that opens connections with a function.
+    pub fn new(dial: DialFn) -> Self {
+        Connector { dial: Some(dial), node_id: None }
     }
 
-    /// Returns the function that opens simulated connections, if this connector does not use TCP.
-    pub fn dial(&self) -> Option<&DialFn> {
-        self.0.as_ref()
+    /// Returns a connector that expects this node's certificate, if it uses TLS.
+    #[must_use]
+    pub fn to_node(&self, node_id: u64) -> Self {
+        Connector { dial: self.dial.clone(), node_id: Some(node_id) }
     }
 
-    /// Connects to an address of the form host:port. Small messages are sent without delay.
+    /// Whether this is the default connector.
+    pub fn is_plain_tcp(&self) -> bool {
+        self.dial.is_none()
+    }
+
+    /// Connects to an address of the form host:port. Small messages are sent without delay. Flush after writing, since TLS has a buffer.
     ///
     /// # Errors
     /// Those of the network.
     pub async fn connect(&self, address: &str) -> io::Result<Socket> {
-        match &self.0 {
-            Some(dial) => Ok(Socket::Simulated(dial(address.to_owned()).await?)),
+        match &self.dial {
+            Some(dial) => Ok(Socket::Other(dial(address.to_owned(), self.node_id).await?)),
             None => {
                 let stream = TcpStream::connect(address).await?;
                 stream.set_nodelay(true)?;
@@ -58,8 +67,8 @@ impl Connector {
 pub enum Socket {
     /// A TCP connection.
     Tcp(TcpStream),
-    /// A connection within a simulation.
-    Simulated(Box<dyn Stream>),
+    /// A connection with TLS, or within a simulation.
+    Other(Box<dyn Stream>),
 }
 
 impl AsyncRead for Socket {
@@ -70,7 +79,7 @@ impl AsyncRead for Socket {
     ) -> Poll<io::Result<()>> {
         match &mut *self {
             Socket::Tcp(stream) => Pin::new(stream).poll_read(context, buffer),
-            Socket::Simulated(stream) => Pin::new(stream).poll_read(context, buffer),
+            Socket::Other(stream) => Pin::new(stream).poll_read(context, buffer),
         }
     }
 }
@@ -79,21 +88,21 @@ impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match &mut *self {
             Socket::Tcp(stream) => Pin::new(stream).poll_write(context, bytes),
-            Socket::Simulated(stream) => Pin::new(stream).poll_write(context, bytes),
+            Socket::Other(stream) => Pin::new(stream).poll_write(context, bytes),
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut *self {
             Socket::Tcp(stream) => Pin::new(stream).poll_flush(context),
-            Socket::Simulated(stream) => Pin::new(stream).poll_flush(context),
+            Socket::Other(stream) => Pin::new(stream).poll_flush(context),
         }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut *self {
             Socket::Tcp(stream) => Pin::new(stream).poll_shutdown(context),
-            Socket::Simulated(stream) => Pin::new(stream).poll_shutdown(context),
+            Socket::Other(stream) => Pin::new(stream).poll_shutdown(context),
         }
     }
 }

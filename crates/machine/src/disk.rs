@@ -33,7 +33,7 @@ pub trait Disk: Send + Sync {
     /// Those of the file system.
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>>;
 
-    /// Creates a directory, whose parent must exist.
+    /// Creates a directory that only its owner can enter. The parent must exist.
     ///
     /// # Errors
     /// `AlreadyExists`, and those of the file system.

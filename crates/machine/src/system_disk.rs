@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::fs::{self, File, TryLockError};
 use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ fn kind_of(metadata: &fs::Metadata) -> Kind {
 impl Disk for SystemDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = File::options();
-        options.read(true).write(true);
+        options.read(true).write(true).mode(0o600);
         match mode {
             OpenMode::Existing => {}
             OpenMode::New => drop(options.create_new(true)),
@@ -63,7 +64,7 @@ impl Disk for SystemDisk {
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
-        fs::create_dir(path)
+        fs::DirBuilder::new().mode(0o700).create(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

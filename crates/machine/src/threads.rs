@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::io;
 use std::time::Duration;
 
+use nix::time::{ClockId, clock_gettime};
 use tokio::task::JoinHandle;
 
 thread_local! {
@@ -60,6 +61,14 @@ pub fn sleep(duration: Duration) {
     if !are_simulated() {
         std::thread::sleep(duration);
     }
+}
+
+/// Returns the processor time that this thread has used. In a simulation, work takes none.
+pub fn cpu_time() -> Duration {
+    if are_simulated() {
+        return Duration::ZERO;
+    }
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).expect("every thread has a CPU clock").into()
 }
 
 #[cfg(test)]

@@ -96,6 +96,7 @@ fn declaration(
             }
             "procedure" => declaration.name = rest.to_owned(),
             "read_only" if rest.is_empty() => declaration.read_only = true,
+            "reach" if rest == "shard" => declaration.reaches_shard = true,
             "key" => declaration.keys.push(name(rest.split_whitespace().next().unwrap_or("")).map_err(refused)?),
             "param" => {
                 let parameter = parameter(rest).map_err(|problem| refused(&problem))?;
@@ -106,7 +107,7 @@ fn declaration(
             "limit" => limit(rest, &mut declaration).map_err(refused)?,
             _ => {
                 return Err(refused(
-                    "unknown tag; there are @procedure NAME, @read_only, @key NAME, @param NAME TYPE, @return TYPE, @limit NAME VALUE",
+                    "unknown tag; there are @procedure NAME, @read_only, @reach shard, @key NAME, @param NAME TYPE, @return TYPE, @limit NAME VALUE",
                 ));
             }
         }
@@ -223,6 +224,7 @@ function read() end
         };
         let read = ProcedureDeclaration { name: "read".to_owned(), read_only: true, ..Default::default() };
         let reserve = ProcedureDeclaration {
+            reaches_shard: false,
             name: "reserve".to_owned(),
             description: "Reserves pieces,\nif they are there.".to_owned(),
             read_only: false,

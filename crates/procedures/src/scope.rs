@@ -1,16 +1,32 @@
 //! Decides which keys a call may access.
 
 use cirrus_proto::routing::{key_of_user, routing_key};
-use cirrus_proto::v1::SlotRange;
+use cirrus_proto::v1::{SlotRange, SqlDatabase};
 use cirrus_proto::{Failure, Reason};
 
-/// Decides which keys a call may access: only those of its shard.
+/// Decides which keys a call may access: only those of its shard, and perhaps only some of these.
 pub trait KeyScope {
-    /// Fails with [`Reason::CrossShard`] if the key belongs to another shard.
+    /// Fails with [`Reason::CrossShard`] if the key belongs to another shard, or if the call may not read it.
     fn check(&self, key: &[u8]) -> Result<(), Failure>;
 
-    /// Fails in the same way if the user's databases belong to another shard.
-    fn check_user(&self, user: &[u8]) -> Result<(), Failure> {
+    /// Fails if the call may read the key, but not change it.
+    fn check_write(&self, _key: &[u8]) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    /// Whether a scan shows a key of the shard.
+    fn shows(&self, _key: &[u8]) -> bool {
+        true
+    }
+
+    /// Fails if the call may not use the stash, which all users of the shard share.
+    fn check_stash(&self) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    /// Like [`KeyScope::check`], but for a database.
+    fn check_database(&self, database: &SqlDatabase, _writes: bool) -> Result<(), Failure> {
+        let user = &database.user;
         self.check(&key_of_user(user)).map_err(|failure| {
             let user = String::from_utf8_lossy(user);
             let message = format!("the databases of user {user:?} are those of another shard: {}", failure.message);

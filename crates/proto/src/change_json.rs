@@ -1,7 +1,5 @@
 //! Converts changes to JSON, for the command line and HTTP.
 
-use std::fmt::Write as _;
-
 use serde_json::{Map, Value, json};
 
 use crate::json::{insert_bytes, pair_to_json};
@@ -17,12 +15,7 @@ impl Cause {
 impl RequestId {
     /// Formats the id as "0a1b…/7": the client's id in hexadecimal, then the sequence number.
     pub fn to_text(&self) -> String {
-        let mut text = String::new();
-        for byte in &self.client_id {
-            // Writing to a string cannot fail.
-            let _ = write!(text, "{byte:02x}");
-        }
-        format!("{text}/{}", self.sequence)
+        format!("{}/{}", crate::hex(&self.client_id), self.sequence)
     }
 
     /// Reads the format of [`RequestId::to_text`].

@@ -11,11 +11,13 @@
 //!
 //! Next stop on a request's path: `cirrus-client` sends it, `cirrus-server` receives it.
 
+mod caller;
 pub mod change_json;
 mod codec;
 mod counted;
 pub mod failure;
 pub mod feature_level;
+mod hex;
 pub mod history;
 pub mod json;
 pub mod limits;
@@ -23,6 +25,7 @@ pub mod name;
 pub mod reason;
 mod request_shape;
 pub mod routing;
+mod security_records;
 pub mod settings;
 mod shard_map;
 mod slots;
@@ -33,6 +36,7 @@ pub mod value;
 
 pub use counted::counted;
 pub use failure::Failure;
+pub use hex::{from_hex, hex};
 pub use reason::{Advice, PROCEDURE_CODES, Reason, code_name};
 pub use request_shape::{check_link_message, expect_operations};
 pub use shard_map::{SHARDS_MAX, ShardMap};
@@ -70,3 +74,9 @@ pub const CLUSTER_METADATA: &str = "cirrus-cluster";
 
 /// Metadata key of a refusal. Its value is the number of shards that a current shard map has at least.
 pub const SHARD_COUNT_METADATA: &str = "shard_count";
+
+/// Metadata key of a node's own requests. Its value is the node's id.
+pub const NODE_METADATA: &str = "cirrus-node";
+
+/// Metadata key of a request that a node forwards. Its value is the encoded `Caller`. It counts only if a member of the cluster sends it.
+pub const CALLER_METADATA: &str = "cirrus-caller-bin";

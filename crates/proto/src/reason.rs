@@ -72,6 +72,16 @@ reasons! {
     MethodNotAllowed = "METHOD_NOT_ALLOWED", Unimplemented, FixRequest;
     /// The request comes from a web page of another site, or names a host that does not belong to the node.
     OriginNotAllowed = "ORIGIN_NOT_ALLOWED", PermissionDenied, FixRequest;
+    /// The request has no credentials, or they are wrong, expired or revoked.
+    Unauthenticated = "UNAUTHENTICATED", Unauthenticated, FixRequest;
+    /// No rule allows the request, or a rule denies it.
+    PermissionDenied = "PERMISSION_DENIED", PermissionDenied, FixRequest;
+    /// The caller or the user has taken more than its share while others were waiting.
+    ShareExceeded = "SHARE_EXCEEDED", ResourceExhausted, Retry;
+    /// The user has used up its quota of requests or of processor time.
+    QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted, Retry;
+    /// The write would take the user's data above its quota.
+    StorageQuotaExceeded = "STORAGE_QUOTA_EXCEEDED", ResourceExhausted, FixRequest;
     /// The keys of an atomic request belong to different shards.
     CrossShard = "CROSS_SHARD", InvalidArgument, FixRequest;
     /// The value to increment is not a decimal signed 64-bit number.

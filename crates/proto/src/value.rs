@@ -112,7 +112,7 @@ mod tests {
         }
         assert_eq!(value.depth(), Some(VALUE_DEPTH_MAX));
         let request = crate::v1::CallRequest { values: vec![value], ..Default::default() };
-        let command = crate::internal::v1::Command { kind: Some(crate::internal::v1::command::Kind::Call(request)) };
+        let command = crate::internal::v1::Command::own(crate::internal::v1::command::Kind::Call(request));
         let kind = Some(crate::internal::v1::execute_request::Kind::Command(command));
         let request = crate::internal::v1::ExecuteRequest { shard_id: 1, kind };
         assert_eq!(crate::internal::v1::ExecuteRequest::decode(&*request.encode_to_vec()), Ok(request));

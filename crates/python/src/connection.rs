@@ -5,7 +5,7 @@ use cirrus_client::v1::{
     CallRequest, DeleteRequest, GetRequest, IncrementRequest, PutRequest, ScanRequest, SqlDatabase, SqlExecuteRequest,
     SqlQueryRequest, WriteCondition,
 };
-use cirrus_client::{Client, ClientConfig, Failure};
+use cirrus_client::{Client, ClientConfig, Credentials, Failure};
 use pyo3::IntoPyObjectExt as _;
 use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
@@ -25,7 +25,21 @@ pub(crate) struct Connection {
 
 /// Connects to a cluster, and reads the number of its shards from one of the endpoints. Returns a `Connection`.
 #[pyfunction]
-pub(crate) fn connect(endpoints: Vec<String>, timeout: f64, cluster: Option<String>) -> PyResult<Request> {
+pub(crate) fn connect(
+    endpoints: Vec<String>,
+    timeout: f64,
+    cluster: Option<String>,
+    directory: Option<std::path::PathBuf>,
+    token: Option<String>,
+    password: Option<(String, String)>,
+) -> PyResult<Request> {
+    let environment = Credentials::from_environment();
+    let directory = directory.or(environment.directory.clone());
+    let credentials = if token.is_some() || password.is_some() {
+        Credentials { directory, token, password }
+    } else {
+        Credentials { directory, ..environment }
+    };
     let timeout = seconds(timeout, "timeout")?;
     let defaults = ClientConfig::new(endpoints);
     let config = ClientConfig {
@@ -35,7 +49,8 @@ pub(crate) fn connect(endpoints: Vec<String>, timeout: f64, cluster: Option<Stri
         connect_timeout: defaults.connect_timeout.min(timeout),
         ..defaults
     };
-    Ok(Request::new(Client::connect(config), |py, client| Connection::new(client).into_py_any(py)))
+    let connecting = async move { Client::connect(config.with_credentials(&credentials)?).await };
+    Ok(Request::new(connecting, |py, client| Connection::new(client).into_py_any(py)))
 }
 
 impl Connection {
@@ -64,6 +79,13 @@ fn condition(if_absent: bool, if_present: bool, if_version: Option<u64>) -> PyRe
 impl Connection {
     fn with_timeout(&self, timeout: f64) -> PyResult<Self> {
         Ok(Connection::new(self.client()?.with_timeout(seconds(timeout, "timeout")?)))
+    }
+
+    fn set_token(&self, token: &str) -> PyResult<()> {
+        self.client()?
+            .authorization()
+            .set_token(token)
+            .map_err(|error| pyo3::exceptions::PyValueError::new_err(error.message))
     }
 
     /// Returns None if the key has no value. Otherwise returns a tuple: value, version, expiry in Unix seconds or None, and flags.

@@ -1,11 +1,10 @@
 //! Opens gRPC connections to other nodes.
 
 use std::io;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use cirrus_machine::{Connector, DialFn, Stream};
+use cirrus_machine::{Connector, Socket};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::Uri;
@@ -32,17 +31,17 @@ pub fn channel(connector: &Connector, address: &str) -> Result<Channel, tonic::t
 
 /// Like [`channel`], but with other settings.
 pub fn connect_lazily(connector: &Connector, endpoint: &Endpoint) -> Channel {
-    match connector.dial() {
-        None => endpoint.connect_lazy(),
-        Some(dial) => endpoint.connect_with_connector_lazy(SimulatedDial(Arc::clone(dial))),
+    match connector.is_plain_tcp() {
+        true => endpoint.connect_lazy(),
+        false => endpoint.connect_with_connector_lazy(Dial(connector.clone())),
     }
 }
 
-/// Opens simulated connections for tonic.
-struct SimulatedDial(DialFn);
+/// Lets tonic use a connector.
+struct Dial(Connector);
 
-impl Service<Uri> for SimulatedDial {
-    type Response = TokioIo<Box<dyn Stream>>;
+impl Service<Uri> for Dial {
+    type Response = TokioIo<Socket>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
@@ -52,6 +51,7 @@ impl Service<Uri> for SimulatedDial {
 
     fn call(&mut self, address: Uri) -> Self::Future {
         let address = address.authority().map(ToString::to_string).unwrap_or_default();
-        (self.0)(address).map(|stream| stream.map(TokioIo::new)).boxed()
+        let connector = self.0.clone();
+        async move { connector.connect(&address).await.map(TokioIo::new) }.boxed()
     }
 }

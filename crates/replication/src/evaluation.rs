@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use cirrus_encryption::{KeyRing, is_sealed};
 use cirrus_engine::{Overlay, ShardHead, Transaction, View, record_of, split};
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1 as pb;
@@ -29,6 +30,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::clock::ShardClock;
+use crate::evaluator::{Evaluator, Place, Stopped};
 use crate::mailbox::{CommandResult, Envelope, Places};
 use crate::state_view::{MemoryView, StateView};
 
@@ -40,70 +42,6 @@ const BATCH_BYTES_TARGET: usize = 1024 * 1024;
 const SHARED_TIME_TARGET: Duration = Duration::from_millis(2);
 /// A batch on the shard's own thread takes no further command once its evaluation has taken this long.
 pub(crate) const OWN_TIME_TARGET: Duration = Duration::from_millis(10);
-
-/// Runs commands. Owns the tools that they need, such as Luau VMs and SQLite connections.
-pub trait Evaluator: Send + 'static {
-    /// Runs one command. Returns the reply, and the procedure that created the effects, if any. If this fails, the executor discards the
-    /// transaction, so no effect remains.
-    fn evaluate(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        place: Place,
-    ) -> Result<Evaluated, Stopped>;
-
-    /// Whether the command may keep the processor busy for a long time, as users' code can, and therefore needs the shard's own thread.
-    fn may_run_long(&self, command: &Command) -> bool;
-}
-
-impl Evaluator for Box<dyn Evaluator> {
-    fn evaluate(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        place: Place,
-    ) -> Result<Evaluated, Stopped> {
-        (**self).evaluate(command, transaction, place)
-    }
-
-    fn may_run_long(&self, command: &Command) -> bool {
-        (**self).may_run_long(command)
-    }
-}
-
-/// The thread on which a command is evaluated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
-    /// A runtime thread. A command that takes longer than a few milliseconds there must return [`Stopped::TooLong`]. Reads that would need
-    /// the disk fail with INTERNAL, and the command is evaluated again.
-    Shared,
-    /// The shard's own thread.
-    Own,
-}
-
-/// The reason why the evaluation of a command stopped.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Stopped {
-    /// The command failed.
-    Failed(Failure),
-    /// The command takes too long for [`Place::Shared`]: evaluate it again on the shard's own thread.
-    TooLong,
-}
-
-impl From<Failure> for Stopped {
-    fn from(failure: Failure) -> Self {
-        Stopped::Failed(failure)
-    }
-}
-
-/// A command's outcome before it is proposed.
-#[derive(Debug)]
-pub struct Evaluated {
-    /// The reply for the client, to be sent once the effects are committed.
-    pub reply: Reply,
-    /// The procedure and version that ran, for the history.
-    pub procedure: Option<(String, u64)>,
-}
 
 /// The executor's state for a term in which this replica leads.
 pub(crate) struct Leadership {
@@ -120,6 +58,16 @@ pub(crate) struct Leadership {
     pub(crate) split_sequence: Option<u64>,
     /// Whether a proposal has failed to take effect. If so, no command is evaluated until all other proposals in flight have ended.
     pub(crate) broken: bool,
+    /// The key ring with which the effects in flight were sealed. The overlay has them unsealed, so it must be empty before another key
+    /// ring is used: otherwise a command could read an erased user's value there, and store it under the new key.
+    pub(crate) key_ring: Option<Arc<KeyRing>>,
+}
+
+impl Leadership {
+    /// Whether the node has another key ring by now.
+    pub(crate) fn has_old_keys(&self, state: &ShardState) -> bool {
+        state.keys().ring().ok().flatten().map(|ring| Arc::as_ptr(&ring)) != self.key_ring.as_ref().map(Arc::as_ptr)
+    }
 }
 
 /// The results of the commands that were evaluated for one proposal.
@@ -291,7 +239,8 @@ impl<E: Evaluator> Bench<E> {
         let Turn { leading, waiting } = turn;
         let mut batch = Batch::new();
         leading.head.advance_to(self.clock.now());
-        let catalog_index = leading.head.catalog_index;
+        let required = |head: &ShardHead| (head.catalog_index, head.security_index);
+        let required_before = required(&leading.head);
         while batch.replies.len() < BATCH_COMMANDS_MAX && batch.bytes < BATCH_BYTES_TARGET && batch.own_slots.is_none()
         {
             // All replies of a batch wait until the whole batch is applied. End the batch after some time, so that slow commands do not
@@ -326,7 +275,7 @@ impl<E: Evaluator> Bench<E> {
             };
             let result = match evaluated {
                 Ok(reply) => Ok(reply),
-                Err(Stopped::TooLong) if place == Place::Shared => {
+                Err(Stopped::TooLong) if place == Place::Shared || leading.has_old_keys(&self.state) => {
                     envelope.put_off();
                     self.has_put_off = true;
                     self.places.take_back();
@@ -346,7 +295,7 @@ impl<E: Evaluator> Bench<E> {
         // effects. They also need the clock if a reply treats a value as expired that has not expired according to the stored clock. In all
         // other cases, a batch without effects stores nothing.
         let relies_on_clock = batch.expiry_ms > leading.stored_clock_ms;
-        let must_store = !batch.effects.is_empty() || leading.head.catalog_index != catalog_index || relies_on_clock;
+        let must_store = !batch.effects.is_empty() || required(&leading.head) != required_before || relies_on_clock;
         // A batch without replies is not proposed.
         if must_store && !batch.replies.is_empty() {
             batch.effects.push(leading.head.effect());
@@ -375,12 +324,14 @@ impl<E: Evaluator> Bench<E> {
         };
         let checked = split::check_slots(&envelope.command, &mut transaction).map_err(Stopped::from);
         let evaluated = checked.and_then(|()| evaluator.evaluate(&envelope.command, &mut transaction, place));
-        if memory.needs_disk() {
+        if memory.needs_disk() || leading.has_old_keys(&self.state) {
             return Err(Stopped::TooLong);
         }
         batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
         let evaluated = evaluated?;
         let (effects, head) = transaction.finish();
+        let sealed =
+            self.state.keys().encrypts().then(|| seal(evaluator, leading, &envelope.command, &effects)).transpose()?;
         if head.own_slots != leading.head.own_slots {
             if let Some(Kind::SplitShard(request)) = &envelope.command.kind {
                 batch.new_shard_head = Some(split::new_head(request, head)?.effect());
@@ -399,10 +350,31 @@ impl<E: Evaluator> Bench<E> {
             });
         }
         leading.overlay.push(leading.sequence + 1, &effects);
+        let effects = sealed.unwrap_or(effects);
         batch.bytes += effects.iter().map(effect_bytes).sum::<usize>();
         batch.effects.extend(effects);
         Ok(evaluated.reply)
     }
+}
+
+/// Returns a command's effects with users' data sealed.
+fn seal(
+    evaluator: &impl Evaluator,
+    leading: &Leadership,
+    command: &Command,
+    effects: &[pb::Effect],
+) -> Result<Vec<pb::Effect>, Failure> {
+    let seal = |effect: &pb::Effect| match (&effect.change, evaluator.sealed_for(command, effect)) {
+        // A restore loads replies as they were sealed.
+        (Some(pb::effect::Change::Put(plain)), Some(user)) if !is_sealed(plain) => {
+            let waits = || Failure::new(Reason::NotReady, "this node does not have the cluster's key ring yet");
+            let sealed =
+                leading.key_ring.as_ref().ok_or_else(waits)?.seal(&user, effect.table(), &effect.key, plain)?;
+            Ok(cirrus_engine::effect::put(effect.table(), effect.key.clone(), sealed))
+        }
+        _ => Ok(effect.clone()),
+    };
+    effects.iter().map(seal).collect()
 }
 
 impl Batch {
@@ -430,6 +402,7 @@ pub fn is_final(reason: Reason) -> bool {
             | Reason::CallMemory
             | Reason::ProcedureSuspended
             | Reason::LibraryBusy
+            | Reason::ShareExceeded
             | Reason::LibraryBudgetExceeded
     )
 }

@@ -32,7 +32,8 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use crate::clock::ShardClock;
-use crate::evaluation::{Batch, Evaluation, Evaluator, Leadership, Lost, PendingReply, Turn};
+use crate::evaluation::{Batch, Evaluation, Leadership, Lost, PendingReply, Turn};
+use crate::evaluator::Evaluator;
 use crate::load::Load;
 use crate::mailbox::{Envelope, Executed, Inbox, Mailbox, Message, Settlement};
 use crate::sleep::Sleep;
@@ -136,6 +137,7 @@ impl<E: Evaluator> Executor<E> {
                     in_flight: 0,
                     split_sequence: None,
                     broken: false,
+                    key_ring: None,
                 })
             }
             Err(failure) => {
@@ -186,6 +188,12 @@ impl<E: Evaluator> Executor<E> {
             && leading.in_flight < IN_FLIGHT_MAX
             && let Some(first) = waiting.front().map(|first| first.command.clone())
         {
+            if leading.has_old_keys(&self.state) {
+                if leading.in_flight > 0 {
+                    break;
+                }
+                leading.key_ring = self.state.keys().ring().ok().flatten();
+            }
             let turn = Turn { leading, waiting };
             let (turn, batch) = self.evaluation.evaluate(turn).await?;
             Turn { leading, waiting } = turn;

@@ -292,7 +292,7 @@ async fn connect(shared: &Shared, node: &Node, address: &str) -> Result<(Socket,
         to_incarnation: node.incarnation.to_bytes(),
     };
     let connecting = async {
-        let mut stream = shared.connector.connect(address).await?;
+        let mut stream = shared.connector.to_node(node.node_id).connect(address).await?;
         let asked = Instant::now();
         let answer = wire::call(&mut stream, &opening).await?;
         Ok::<_, std::io::Error>((stream, answer, asked.elapsed()))
@@ -322,7 +322,7 @@ async fn carry(stream: Socket, reached: &Node, shared: &Shared) -> String {
             let (reader, writer) = stream.into_split();
             carry_between(reader, writer, reached, shared).await
         }
-        Socket::Simulated(stream) => {
+        Socket::Other(stream) => {
             let (reader, writer) = tokio::io::split(stream);
             carry_between(reader, writer, reached, shared).await
         }

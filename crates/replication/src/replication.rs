@@ -20,7 +20,7 @@ use crate::clock::{NodeClock, keep_correct};
 use crate::completions::Completions;
 use crate::disk_health::{DiskHealth, stop_groups_if_log_fails};
 use crate::disk_space::{self, DiskSpace, ReadDiskUsage};
-use crate::evaluation::Evaluator;
+use crate::evaluator::Evaluator;
 use crate::failover::replace_ended_leaders;
 use crate::followers::TRANSFERS_MAX;
 use crate::groups::Groups;
@@ -65,6 +65,8 @@ pub struct ReplicationConfig {
     pub limits: CurrentLimits,
     /// Sizes of caches and buffers, which all shards of the node share.
     pub storage: StorageConfig,
+    /// The keys for data at rest.
+    pub keys: cirrus_encryption::Keys,
     /// The machine on which the node runs.
     pub machine: Machine,
     /// Reads the usage of the disk that holds `data_dir`.
@@ -124,7 +126,8 @@ impl Replication {
         describe_metrics();
         let problem = |error| Failure::internal(format!("{}: {error}", config.data_dir.display()));
         let resources = SharedResources::on(config.machine.disk.clone(), config.storage.clone())
-            .map_err(|error| problem(error.to_string()))?;
+            .map_err(|error| problem(error.to_string()))?
+            .with_keys(config.keys.clone());
         let log_dir = config.data_dir.join("log");
         let (log, owner, owner_record) = claim_log(&log_dir, &config)?;
         let restarted = owner.starts > 1;
@@ -383,11 +386,15 @@ impl Replication {
     }
 
     /// Serves a peer's link, a connection that begins with [`LINK_FIRST_BYTE`](crate::LINK_FIRST_BYTE), until it ends.
-    pub fn serve_link<S>(&self, stream: S) -> impl Future<Output = ()> + Send + 'static + use<S>
+    pub fn serve_link<S>(
+        &self,
+        stream: S,
+        certified_id: Option<u64>,
+    ) -> impl Future<Output = ()> + Send + 'static + use<S>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        serve(self.context.links.peers().clone(), self.groups.clone(), stream)
+        serve(self.context.links.peers().clone(), self.groups.clone(), stream, certified_id)
     }
 
     /// Stops every group, and flushes its state. Call [`Replication::hand_over`] first.

@@ -32,12 +32,12 @@ const TERM_AHEAD_MAX: u64 = 1 << 32;
 /// Maximum number of append streams that a peer may have open.
 const APPEND_STREAMS_MAX: usize = 4096;
 
-/// Serves one peer's link until it breaks.
-pub(crate) async fn serve<S>(peers: Arc<Peers>, groups: Arc<Groups>, mut stream: S)
+/// Serves one peer's link until it breaks. If the peer has shown a certificate, it can act only as that node.
+pub(crate) async fn serve<S>(peers: Arc<Peers>, groups: Arc<Groups>, mut stream: S, certified_id: Option<u64>)
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let answering = wire::answer(&mut stream, || peers.greeting(), |opening| admit(&peers, opening));
+    let answering = wire::answer(&mut stream, || peers.greeting(), |opening| admit(&peers, opening, certified_id));
     let peer = match tokio::time::timeout(SILENCE_MAX, answering).await {
         Ok(Ok(peer)) => peer,
         Ok(Err(error)) => return peers.log_refusal(error.to_string()),
@@ -49,7 +49,7 @@ where
     let problem = tokio::select! {
         written = wire::write_messages(writer, answers) => written.err(),
         () = report_leadership(&peers, outbox.clone()) => None,
-        read = read(&peers, groups, &peer, MessageReader::new(reader), outbox) => read.err(),
+        read = read(&peers, groups, (&peer, certified_id), MessageReader::new(reader), outbox) => read.err(),
     };
     tracing::debug!(peer = %peer.node, problem = problem.map(tracing::field::display), "a link that was served ended");
 }
@@ -67,8 +67,14 @@ async fn report_leadership(peers: &Peers, outbox: Outbox) {
 }
 
 /// Checks that the caller wants to reach this node, and may send it requests.
-fn admit(peers: &Peers, opening: pb::LinkOpening) -> Result<Caller, String> {
+fn admit(peers: &Peers, opening: pb::LinkOpening, certified_id: Option<u64>) -> Result<Caller, String> {
     let (own, greeting) = (peers.own(), opening.from.unwrap_or_default());
+    let stated_id = greeting.node.as_ref().map_or(0, |node| node.node_id);
+    if let Some(certified_id) = certified_id.filter(|certified_id| *certified_id != stated_id) {
+        return Err(format!(
+            "the caller says that it is node {stated_id}, but has the certificate of node {certified_id}"
+        ));
+    }
     peers.note_if_foreign(&greeting);
     if opening.to_node_id != own.node_id {
         return Err(format!("this is {own}, not node {}", opening.to_node_id));
@@ -82,7 +88,7 @@ fn admit(peers: &Peers, opening: pb::LinkOpening) -> Result<Caller, String> {
 async fn read<R: AsyncRead + Unpin>(
     peers: &Peers,
     groups: Arc<Groups>,
-    peer: &Caller,
+    (peer, certified_id): (&Caller, Option<u64>),
     mut incoming: MessageReader<R>,
     outbox: Outbox,
 ) -> io::Result<()> {
@@ -93,6 +99,11 @@ async fn read<R: AsyncRead + Unpin>(
         for frame in message.frames {
             let target = Target { shard_id: frame.shard_id, replica_id: frame.replica_id };
             let asked = Exchange { target, call_id: frame.call_id, outbox: outbox.clone() };
+            if let (Some(node_id), Some(body)) = (certified_id, &frame.body)
+                && !speaks_for_itself(&groups, node_id, frame.shard_id, body)
+            {
+                return Err(io::Error::other(format!("node {node_id} speaks for another node's replica")));
+            }
             match frame.body {
                 Some(Body::Append(request)) => asked.append(peers, &groups, request, &mut appends).await,
                 Some(Body::AppendEnd(_)) => drop(appends.remove(&frame.call_id)),
@@ -237,14 +248,29 @@ impl Exchange {
     }
 }
 
+fn vote_of(body: &Body) -> Option<&pb::Vote> {
+    match body {
+        Body::Vote(request) => request.vote.as_ref(),
+        Body::Append(request) | Body::Heartbeat(request) => request.vote.as_ref(),
+        Body::TransferLeader(request) => request.from_leader.as_ref(),
+        _ => None,
+    }
+}
+
 fn term_of(body: &Body) -> u64 {
-    let vote = match body {
-        Body::Vote(request) => &request.vote,
-        Body::Heartbeat(request) => &request.vote,
-        Body::TransferLeader(request) => &request.from_leader,
-        _ => &None,
-    };
-    vote.as_ref().map_or(0, |vote| vote.term)
+    vote_of(body).map_or(0, |vote| vote.term)
+}
+
+/// Whether all replicas in whose name a frame is sent may be on the sending node.
+fn speaks_for_itself(groups: &Groups, node_id: u64, shard_id: u32, body: &Body) -> bool {
+    let may_be_its =
+        |shard_id, replica_id| groups.get(shard_id).is_none_or(|shard| shard.may_be_on(replica_id, node_id));
+    match body {
+        Body::ConfirmLeader(claimed) | Body::SharedHeartbeat(claimed) => {
+            claimed.leaderships.iter().all(|claim| may_be_its(claim.shard_id, claim.replica_id))
+        }
+        _ => vote_of(body).is_none_or(|vote| may_be_its(shard_id, vote.replica_id)),
+    }
 }
 
 fn far_ahead(term: u64) -> Body {

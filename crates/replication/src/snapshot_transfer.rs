@@ -56,7 +56,7 @@ pub(crate) async fn send(
     files: SnapshotDirectory,
 ) -> Result<Vote, String> {
     let address = links.peers().addresses(node).swap_remove(0);
-    let channel = channel(links.connector(), &address).map_err(text)?;
+    let channel = channel(&links.connector().to_node(node.node_id), &address).map_err(text)?;
     let mut client = NodeClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
     let (sender, receiver) = mpsc::channel(CHUNKS_WAITING);
     let mut request = tonic::Request::new(ReceiverStream::new(receiver));

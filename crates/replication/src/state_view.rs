@@ -1,10 +1,11 @@
-//! Gives the engine access to the shard's state.
+//! Gives the engine access to the shard's state. Sealed values are opened here, and those of erased users are missing.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_engine::{View, ViewError};
+use cirrus_encryption::{Keys, is_sealed};
+use cirrus_engine::{View, ViewError, Visit};
 use cirrus_proto::internal::v1::Table;
 use cirrus_storage::{InMemory, ShardState, StateSnapshot, StorageError};
 
@@ -16,9 +17,37 @@ fn view_error(error: StorageError) -> ViewError {
     ViewError(error.to_string())
 }
 
+fn opened(keys: &Keys, table: Table, key: &[u8], stored: Option<Bytes>) -> Result<Option<Bytes>, ViewError> {
+    match stored {
+        Some(sealed) if is_sealed(&sealed) => {
+            keys.open(table, key, &sealed).map_err(|failure| ViewError(failure.message))
+        }
+        plain => Ok(plain),
+    }
+}
+
+/// Runs a scan, and passes its values on after opening them.
+fn scan_opened(
+    keys: &Keys,
+    table: Table,
+    visit: Visit<'_>,
+    scan: impl FnOnce(Visit<'_>) -> Result<(), StorageError>,
+) -> Result<(), ViewError> {
+    let mut failed = None;
+    let scanned = scan(&mut |key, stored| match is_sealed(stored).then(|| keys.open(table, key, stored)) {
+        None => visit(key, stored),
+        Some(Ok(plain)) => plain.map_or(ControlFlow::Continue(()), |plain| visit(key, &plain)),
+        Some(Err(failure)) => {
+            failed = Some(ViewError(failure.message));
+            ControlFlow::Break(())
+        }
+    });
+    failed.map_or(scanned.map_err(view_error), Err)
+}
+
 impl View for StateView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        self.0.get(table, key).map_err(view_error)
+        opened(self.0.keys(), table, key, self.0.get(table, key).map_err(view_error)?)
     }
 
     fn scan(
@@ -28,7 +57,7 @@ impl View for StateView<'_> {
         end: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<(), ViewError> {
-        self.0.scan(table, start, end, visit).map_err(view_error)
+        scan_opened(self.0.keys(), table, visit, |visit| self.0.scan(table, start, end, visit))
     }
 }
 
@@ -59,7 +88,7 @@ impl<'a> MemoryView<'a> {
 impl View for MemoryView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         match self.state.get_in_memory(table, key).map_err(view_error)? {
-            InMemory::Found(value) => Ok(value),
+            InMemory::Found(value) => opened(self.state.keys(), table, key, value),
             InMemory::Unknown => self.unknown(),
         }
     }
@@ -76,11 +105,11 @@ impl View for MemoryView<'_> {
 }
 
 /// A consistent snapshot. All reads see the same state.
-pub struct SnapshotView<'a>(pub StateSnapshot<'a>);
+pub struct SnapshotView<'a>(pub StateSnapshot<'a>, pub &'a Keys);
 
 impl View for SnapshotView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        self.0.get(table, key).map_err(view_error)
+        opened(self.1, table, key, self.0.get(table, key).map_err(view_error)?)
     }
 
     fn scan(
@@ -90,6 +119,6 @@ impl View for SnapshotView<'_> {
         end: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<(), ViewError> {
-        self.0.scan(table, start, end, visit).map_err(view_error)
+        scan_opened(self.1, table, visit, |visit| self.0.scan(table, start, end, visit))
     }
 }

@@ -63,7 +63,8 @@ async fn write_opening<S: AsyncWrite + Unpin>(stream: &mut S, message: &impl pro
     opening.put_slice(&PREFACE);
     opening.put_u32(message.encoded_len() as u32);
     message.encode(&mut opening).map_err(io::Error::other)?;
-    stream.write_all(&opening).await
+    stream.write_all(&opening).await?;
+    stream.flush().await
 }
 
 async fn read_opening<S: AsyncRead + Unpin, M: prost::Message + Default>(stream: &mut S) -> io::Result<M> {
@@ -93,6 +94,7 @@ pub(crate) async fn write_messages<W: AsyncWrite + Unpin>(
         buffer.put_u32(message.encoded_len() as u32);
         message.encode(&mut buffer).map_err(io::Error::other)?;
         writer.write_all(&buffer).await?;
+        writer.flush().await?;
         if buffer.capacity() > BUFFER_BYTES_KEPT {
             buffer = BytesMut::new();
         }
@@ -142,6 +144,26 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
                     Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the link ended inside a message"))
                 };
             }
+        }
+    }
+}
+
+/// A fuzz target (crates/fuzz).
+#[doc(hidden)]
+pub fn fuzz_link(bytes: &[u8]) {
+    use futures::FutureExt as _;
+    use pb::link_frame::Body;
+
+    use crate::convert::{append_from_pb, append_result_from_pb, required_vote};
+    drop(read_opening::<_, pb::LinkOpening>(&mut &[&PREFACE, bytes].concat()[..]).now_or_never());
+    let framed = [&(bytes.len() as u32).to_be_bytes(), bytes].concat();
+    let Some(Ok(Some(message))) = MessageReader::new(&framed[..]).next().now_or_never() else { return };
+    for body in message.frames.into_iter().filter_map(|frame| frame.body) {
+        match body {
+            Body::Append(request) | Body::Heartbeat(request) => drop(append_from_pb(request)),
+            Body::AppendResponse(response) => drop(append_result_from_pb(response)),
+            Body::Vote(request) => drop(required_vote(&request.vote, "VoteRequest")),
+            _ => {}
         }
     }
 }

@@ -1,12 +1,16 @@
 //! Limits how many requests or streams of a kind run at the same time. Above the limit, new ones are refused immediately, with a retry
 //! delay.
 
+use std::collections::HashMap;
+use std::hash::BuildHasher as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::{Failure, Reason};
 use metrics::Gauge;
+use parking_lot::Mutex;
 
 /// How long clients should wait before they retry refused work: long enough for a queue to drain, but too short for people to notice.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -21,12 +25,16 @@ struct Shared {
     what: &'static str,
     most: usize,
     current: AtomicUsize,
+    /// The places that callers with credentials have, and those of their tokens for one user.
+    by_caller: Mutex<HashMap<u64, usize>>,
     gauge: Gauge,
 }
 
 /// An admitted piece of work. It takes one of the `most` places until it is dropped.
 pub(crate) struct Admitted {
     shared: Arc<Shared>,
+    /// Its entries in `by_caller`.
+    share_ids: [Option<u64>; 2],
 }
 
 /// Admitted work that has temporarily given up its place.
@@ -38,7 +46,9 @@ impl Admission {
     /// Creates a limit of `most` concurrent pieces of work. `what` names this work in errors and metrics, for example "scans".
     pub(crate) fn new(what: &'static str, most: usize) -> Admission {
         let gauge = metrics::gauge!("cirrus_requests_in_flight", "kind" => what);
-        Admission { shared: Arc::new(Shared { what, most, current: AtomicUsize::new(0), gauge }) }
+        Admission {
+            shared: Arc::new(Shared { what, most, current: AtomicUsize::new(0), by_caller: Mutex::default(), gauge }),
+        }
     }
 
     /// Admits another piece of work, or fails with TOO_MANY_REQUESTS.
@@ -52,7 +62,28 @@ impl Admission {
                 .retry_after(RETRY_DELAY));
         }
         shared.gauge.increment(1.0);
-        Ok(Admitted { shared: Arc::clone(shared) })
+        Ok(Admitted { shared: Arc::clone(shared), share_ids: [None; 2] })
+    }
+
+    /// Like [`Admission::admit`], but one caller leaves about a quarter of the places that it finds free to the others. A token for one
+    /// user leaves half of them, so that its account's other users still get some.
+    pub(crate) fn admit_for(&self, caller: &Caller) -> Result<Admitted, Failure> {
+        let mut admitted = self.admit()?;
+        let Some(share_id) = caller.share_id() else { return Ok(admitted) };
+        let mut by_caller = self.shared.by_caller.lock();
+        let of_user =
+            (!caller.only_user.is_empty()).then(|| by_caller.hasher().hash_one((share_id, &caller.only_user)));
+        let (share_ids, free) = ([Some(share_id), of_user], self.shared.most.saturating_sub(self.current()));
+        for (id, most) in share_ids.into_iter().flatten().zip([3 * free, free.saturating_sub(1)]) {
+            if let Some(&own) = by_caller.get(&id).filter(|own| **own > most) {
+                let message =
+                    format!("{} has {own} {} under way, its share of this node", caller.label(), self.shared.what);
+                return Err(Failure::new(Reason::ShareExceeded, message).with("limit", own).retry_after(RETRY_DELAY));
+            }
+        }
+        share_ids.into_iter().flatten().for_each(|id| *by_caller.entry(id).or_default() += 1);
+        admitted.share_ids = share_ids;
+        Ok(admitted)
     }
 
     /// Temporarily frees the place of admitted work while it waits for its client. Once the returned value is dropped, the work takes a
@@ -72,6 +103,12 @@ impl Drop for Admitted {
     fn drop(&mut self) {
         self.shared.current.fetch_sub(1, Ordering::Relaxed);
         self.shared.gauge.decrement(1.0);
+        for share_id in self.share_ids.into_iter().flatten() {
+            let mut by_caller = self.shared.by_caller.lock();
+            if let Some(own @ 2..) = by_caller.remove(&share_id) {
+                by_caller.insert(share_id, own - 1);
+            }
+        }
     }
 }
 
@@ -86,6 +123,26 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
+
+    #[test]
+    fn one_user_leaves_places_for_its_accounts_other_users() {
+        let of = |user: &'static str| Caller { only_user: user.into(), ..Caller::account("shop") };
+        for most in [4, 100] {
+            let admission = Admission::new("imports", most);
+            let taken: Vec<_> = (0..most).map_while(|_| admission.admit_for(&of("ada")).ok()).collect();
+            assert!(taken.len() <= most / 2 && admission.admit_for(&of("bob")).is_ok());
+        }
+    }
+
+    #[test]
+    fn one_caller_leaves_places_for_the_others() {
+        let (admission, mallory) = (Admission::new("scans", 100), Caller::account("mallory"));
+        let taken: Vec<_> = (0..100).map_while(|_| admission.admit_for(&mallory).ok()).collect();
+        assert_eq!(taken.len(), 75);
+        assert!(admission.admit_for(&Caller::account("ada")).is_ok());
+        drop(taken);
+        assert!(admission.shared.by_caller.lock().is_empty() && admission.current() == 0);
+    }
 
     #[test]
     fn work_above_the_bound_is_refused_until_there_is_room() {

@@ -21,6 +21,7 @@ mod log;
 mod procedures;
 mod replication;
 mod scheduling;
+mod security;
 mod shared;
 mod sql;
 mod storage;
@@ -46,6 +47,7 @@ pub use self::log::{LogFormat, LogSection};
 pub use self::procedures::ProceduresSection;
 pub use self::replication::ReplicationSection;
 pub use self::scheduling::Scheduling;
+pub use self::security::{AuditLevel, AuditSection, EncryptionSection, JwtSection, TlsSection};
 pub use self::sql::SqlSection;
 pub use self::storage::StorageSection;
 pub use self::traces::TracesSection;
@@ -81,6 +83,10 @@ pub struct ServerConfig {
     /// The number of nodes without data, including this one, that must reach each other through `join` before they create a cluster
     /// together. 0: a node with a `node_id` never creates a cluster.
     pub expect: u32,
+    /// What `cirrus node invite` has printed. A node without a certificate gets one with it, from the nodes in `join`.
+    pub invitation: String,
+    /// Lets anybody connect without TLS, even from other machines. Whoever reaches the node can then read and change everything.
+    pub insecure: bool,
     /// Number of data shards in a cluster that this node creates. Ignored in an existing cluster.
     pub shards: u32,
     /// The node's failure zone, such as its rack or availability zone. The replicas of a shard are spread over as many zones as possible.
@@ -96,6 +102,14 @@ pub struct ServerConfig {
     /// worker thread. If work usually takes longer than this to arrive, the thread sleeps immediately. While it polls, it lets other
     /// threads run. 0: it never polls.
     pub idle_poll_us: u64,
+    /// The node's certificate.
+    pub tls: TlsSection,
+    /// An identity provider whose tokens the node accepts.
+    pub jwt: JwtSection,
+    /// The decisions that the node keeps.
+    pub audit: AuditSection,
+    /// Encrypts users' data at rest. All nodes of a cluster need it from their first start on, or none.
+    pub encryption: EncryptionSection,
     /// Raft's timing, and how much of its log is kept.
     pub replication: ReplicationSection,
     /// Limits on requests and connections.
@@ -124,12 +138,18 @@ impl Default for ServerConfig {
             data_dir: PathBuf::from("./cirrus-data"),
             join: Vec::new(),
             expect: 0,
+            invitation: String::new(),
+            insecure: false,
             shards: 8,
             zone: String::new(),
             preserve_downgrade: false,
             worker_threads: 0,
             scheduling: Scheduling::default(),
             idle_poll_us: 200,
+            tls: TlsSection::default(),
+            jwt: JwtSection::default(),
+            audit: AuditSection::default(),
+            encryption: EncryptionSection::default(),
             replication: ReplicationSection::default(),
             limits: LimitsSection::default(),
             procedures: ProceduresSection::default(),
@@ -181,7 +201,15 @@ impl ServerConfig {
         }
         figment = figment.merge(Environment::of(environment));
         figment = figment.merge(Serialized::defaults(flags));
-        let config: ServerConfig = figment.extract().map_err(Box::new)?;
+        for (key, path) in [("tls.dir", &flags.tls_dir), ("encryption.key_dir", &flags.key_dir)] {
+            figment = path.iter().fold(figment, |figment, path| figment.merge(Serialized::default(key, path)));
+        }
+        let mut config: ServerConfig = figment.extract().map_err(Box::new)?;
+        if !config.invitation.is_empty() {
+            let invalid =
+                |error: std::io::Error| ConfigError::Invalid { field: "invitation".into(), problem: error.to_string() };
+            config.node_id.get_or_insert(cirrus_tls::invitation::decode(&config.invitation).map_err(invalid)?.node_id);
+        }
         validation::validate(&config)?;
         Ok(config)
     }

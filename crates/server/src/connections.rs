@@ -9,14 +9,15 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use cirrus_replication::LINK_FIRST_BYTE;
+use cirrus_tls::{Listener, Tls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior};
-use tonic::transport::server::Connected;
 
-use crate::places::{Origin, Place, Places, Protocol};
+use crate::places::{Place, Places, Protocol};
+use crate::security::transport::Opened;
 
 /// How long to wait after a connection could not be accepted, for example because the process has no file descriptors left.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -38,6 +39,8 @@ pub(crate) struct Connection {
     number: u64,
     place: Arc<Place>,
     places: Arc<Places>,
+    /// False if the bytes are counted inside TLS instead.
+    pub(crate) counts_bytes: bool,
 }
 
 impl Connections {
@@ -75,7 +78,10 @@ impl Connections {
             }
             let number = self.next_number.fetch_add(1, Ordering::Relaxed);
             let Some(place) = self.places.take(number, &stream) else { continue };
-            return (Connection { stream, number, place, places: Arc::clone(&self.places) }, address);
+            return (
+                Connection { stream, number, place, places: Arc::clone(&self.places), counts_bytes: true },
+                address,
+            );
         }
     }
 
@@ -84,26 +90,28 @@ impl Connections {
     /// finish its requests.
     pub(crate) fn into_stream(
         mut self,
-        links: mpsc::Sender<Connection>,
-    ) -> impl futures::Stream<Item = Result<Connection, io::Error>> {
+        links: Option<mpsc::Sender<Opened>>,
+        tls: Option<Arc<Tls>>,
+    ) -> impl futures::Stream<Item = Result<Opened, io::Error>> {
+        let listener = if self.places.protocol == Protocol::Http1 { Listener::Http } else { Listener::Grpc };
         let (clients, accepted) = mpsc::channel(ACCEPTED_MAX);
         let accepting = async move {
             let mut open = JoinSet::new();
             loop {
-                let mut connection = tokio::select! {
+                let connection = tokio::select! {
                     (connection, _) = self.next() => connection,
                     Some(_) = open.join_next() => continue,
                 };
-                let (clients, links) = (clients.clone(), links.clone());
+                let (clients, links, tls) = (clients.clone(), links.clone(), tls.clone());
                 open.spawn(async move {
-                    match connection.first_byte().await {
-                        Ok(LINK_FIRST_BYTE) => {
-                            connection.place.is_link();
-                            // This fails only if the node has stopped.
-                            drop(links.send(connection).await);
+                    match (Opened::of(connection, tls, listener).await, links) {
+                        // Sending fails only if the node has stopped.
+                        (Ok(opened), Some(links)) if opened.first_byte == LINK_FIRST_BYTE => {
+                            opened.place.is_link();
+                            drop(links.send(opened).await);
                         }
-                        Ok(_) => drop(clients.send(Ok(connection)).await),
-                        Err(error) => tracing::debug!(%error, "a connection ended before it was served"),
+                        (Ok(opened), _) => drop(clients.send(Ok(opened)).await),
+                        (Err(error), _) => tracing::debug!(%error, "a connection ended before it was served"),
                     }
                 });
             }
@@ -125,7 +133,7 @@ impl Connection {
     }
 
     /// Waits for the peer's first byte, without removing it from the stream.
-    async fn first_byte(&mut self) -> io::Result<u8> {
+    pub(crate) async fn first_byte(&mut self) -> io::Result<u8> {
         let mut first = [0];
         match self.stream.peek(&mut first).await? {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -142,28 +150,6 @@ fn is_of_one_connection(error: &io::Error) -> bool {
     )
 }
 
-impl axum::serve::Listener for Connections {
-    type Io = Connection;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Connection, SocketAddr) {
-        self.next().await
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
-    }
-}
-
-/// Attaches the connection's state to each of its requests. [`Services`](crate::grpc::Services) adds the request's number.
-impl Connected for Connection {
-    type ConnectInfo = Origin;
-
-    fn connect_info(&self) -> Origin {
-        Origin { place: Arc::clone(&self.place), number: 0 }
-    }
-}
-
 impl AsyncRead for Connection {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -172,7 +158,9 @@ impl AsyncRead for Connection {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
-        self.place.received(buffer.filled().len() - before);
+        if self.counts_bytes {
+            self.place.received(buffer.filled().len() - before);
+        }
         Poll::Ready(result)
     }
 }
@@ -180,7 +168,9 @@ impl AsyncRead for Connection {
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let result = ready!(Pin::new(&mut self.stream).poll_write(context, bytes));
-        if let Ok(written) = result {
+        if let Ok(written) = result
+            && self.counts_bytes
+        {
             self.place.sent(written);
         }
         Poll::Ready(result)
@@ -192,7 +182,9 @@ impl AsyncWrite for Connection {
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, parts));
-        if let Ok(written) = result {
+        if let Ok(written) = result
+            && self.counts_bytes
+        {
             self.place.sent(written);
         }
         Poll::Ready(result)

@@ -1,13 +1,15 @@
-//! Implements the steps that all requests have in common: admission, deadline, validation, routing, a tracing span, metrics, and the
-//! translation of failures.
+//! Implements the steps that all requests have in common: admission, deadline, validation, rights, routing, a tracing span, metrics,
+//! and the translation of failures.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use cirrus_access::{Action, needs};
 use cirrus_cluster::{ClusterNode, Routed};
 use cirrus_proto::internal::v1::{
-    Command, CommandFailure, Query, QueryResult, Reply, command, query, query_result, reply,
+    Caller, Command, CommandFailure, Query, QueryResult, Reply, command, query, query_result, reply,
 };
-use cirrus_proto::v1::ReadConsistency;
+use cirrus_proto::v1::{ReadConsistency, SqlRemoveRequest};
 use cirrus_proto::{FORWARDED_METADATA, Failure, LEADER_METADATA, Reason};
 use prost::Message;
 use tokio::time::Instant;
@@ -21,11 +23,16 @@ use crate::answers;
 use crate::deadline::DeadlinePolicy;
 use crate::observation::Rpc;
 use crate::places::Origin;
+use crate::security::{Gate, caller_of};
 use crate::traces;
+
+/// A request that exceeds its share is not refused sooner than this.
+const REFUSAL_DELAY: Duration = Duration::from_millis(250);
 
 /// The state that all services share.
 pub(crate) struct Edge {
     pub(crate) node: Arc<ClusterNode>,
+    pub(crate) gate: Arc<Gate>,
     pub(crate) deadlines: DeadlinePolicy,
     pub(crate) requests: Admission,
 }
@@ -33,6 +40,7 @@ pub(crate) struct Edge {
 /// A request's metadata.
 #[derive(Clone)]
 pub(crate) struct Arrival {
+    pub(crate) caller: Caller,
     pub(crate) deadline: Instant,
     /// Whether another node has forwarded the request to this one. If so, it is not forwarded again.
     pub(crate) forwarded: bool,
@@ -53,11 +61,18 @@ pub(crate) struct Outlet {
 
 impl Edge {
     /// Reads the metadata of an admitted request.
-    fn arrival(&self, now: Instant, metadata: &MetadataMap, origin: Option<&Origin>) -> Result<Arrival, Failure> {
+    fn arrival(
+        &self,
+        caller: Caller,
+        now: Instant,
+        metadata: &MetadataMap,
+        origin: Option<&Origin>,
+    ) -> Result<Arrival, Failure> {
         let stated = self.deadlines.stated(now, metadata)?;
         let outlet =
             |origin: &Origin| Outlet { origin: origin.clone(), deadline_stated: stated.is_some(), admitted: true };
         Ok(Arrival {
+            caller,
             deadline: stated.unwrap_or(now + self.deadlines.default),
             forwarded: is_forwarded(metadata),
             outlet: origin.map(outlet),
@@ -78,10 +93,11 @@ impl Edge {
         let observation = rpc.begin();
         let span = traces::rpc_span(rpc.name(), request.metadata());
         let outcome = async {
-            let _admitted = self.requests.admit()?;
             let (metadata, extensions, message) = request.into_parts();
+            let caller = caller_of(&extensions);
+            let _admitted = self.requests.admit_for(&caller)?;
             let origin = extensions.get::<Origin>();
-            let arrival = self.arrival(observation.started(), &metadata, origin)?;
+            let arrival = self.arrival(caller, observation.started(), &metadata, origin)?;
             let routed = handle(arrival, message).await?;
             match origin.and_then(|origin| origin.place.waiting.dropped(|| routed.value.encoded_len())) {
                 None => Ok(routed),
@@ -90,6 +106,10 @@ impl Edge {
         }
         .instrument(span.clone())
         .await;
+        if let Err(Failure { reason: Reason::ShareExceeded, .. }) = &outcome {
+            // A client that ignores the retry delay must not keep the node busy with refusing it.
+            Box::pin(tokio::time::sleep_until(observation.started() + REFUSAL_DELAY)).await;
+        }
         traces::record(&span, &outcome);
         observation.answer(code_of(&outcome));
         respond(outcome?)
@@ -120,7 +140,7 @@ impl Edge {
         arrival: &Arrival,
         kind: command::Kind,
     ) -> Result<Routed<reply::Kind>, Failure> {
-        let command = Command { kind: Some(kind) };
+        let command = Command::of(&arrival.caller, kind);
         self.execute_on(self.route(&command)?, rpc, arrival, command).await
     }
 
@@ -138,10 +158,25 @@ impl Edge {
         Ok(Routed { value: reply_kind(routed.value)?, leader_address: routed.leader_address })
     }
 
-    /// Validates a command, and returns its shard.
+    /// Validates a command, checks the rights of its caller if it has one, and returns its shard.
     pub(crate) fn route(&self, command: &Command) -> Result<u32, Failure> {
         cirrus_engine::validate(command, &self.node.limits())?;
+        if let Some(caller) = &command.caller {
+            self.gate.rights().check(caller, |check| needs::of_command(command, check))?;
+        }
         self.node.shard_of_command(command)
+    }
+
+    /// Removes a database for a caller.
+    pub(crate) async fn remove_database(
+        &self,
+        caller: &Caller,
+        request: SqlRemoveRequest,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> Result<Routed<()>, Failure> {
+        self.gate.rights().check(caller, |check| check(Action::Write, needs::database(request.database.as_ref())?))?;
+        self.node.remove_database(caller, request, deadline, may_forward).await
     }
 
     /// Reads from one shard.
@@ -152,7 +187,8 @@ impl Edge {
         consistency: i32,
         arrival: &Arrival,
     ) -> Result<Routed<query_result::Kind>, Failure> {
-        let query = Query { kind: Some(kind), consistency };
+        let query = Query::of(&arrival.caller, kind, consistency);
+        self.gate.rights().check(&arrival.caller, |check| needs::of_query(&query, check))?;
         let routed = self.read(shard_id, &query, arrival).await?;
         let value = routed.value.kind.ok_or_else(mismatched_reply)?;
         Ok(Routed { value, leader_address: routed.leader_address })

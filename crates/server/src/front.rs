@@ -23,6 +23,7 @@ use crate::peers::Peers;
 use crate::pipeline::Pipelines;
 use crate::procedures::ProceduresService;
 use crate::scan::Scans;
+use crate::security::{AccessService, AuditLog, Gate, SecurityService};
 use crate::serve::ServeError;
 use crate::sql::SqlService;
 use crate::stop::Stop;
@@ -31,6 +32,7 @@ use crate::verify::Verifications;
 /// The services of a node.
 pub(crate) struct Front {
     pub(crate) edge: Arc<Edge>,
+    pub(crate) audit: Arc<AuditLog>,
     /// The services for gRPC clients and other nodes.
     pub(crate) grpc: Services,
     /// The services that can also be used over HTTP.
@@ -51,6 +53,7 @@ impl Front {
         let limits = &config.limits;
         let edge = Arc::new(Edge {
             node: Arc::clone(node),
+            gate: Arc::new(Gate::new(Arc::clone(node), &config.jwt)),
             deadlines: DeadlinePolicy {
                 default: Duration::from_millis(limits.deadline_default_ms),
                 longest: Duration::from_millis(limits.deadline_max_ms),
@@ -74,13 +77,17 @@ impl Front {
         let verifications = Verifications::new(Arc::clone(&edge), stop.streams.subscribe());
         let http = http::Services {
             node: Arc::clone(node),
+            gate: Arc::clone(&edge.gate),
             key_value: Arc::clone(&key_value),
             procedures: Arc::clone(&procedures),
         };
         let cluster = ClusterService::new(Arc::clone(&edge), verifications);
         let history = HistoryService::new(Arc::clone(&edge), stop.streams.subscribe());
-        let public = grpc::Public { key_value, procedures, sql, cluster, changes, history, backups };
+        let audit = Arc::new(AuditLog::new(Arc::clone(node), config, stop.streams.subscribe()));
+        let (access, security) =
+            (AccessService::new(Arc::clone(&edge), Arc::clone(&audit)), SecurityService::new(Arc::clone(&edge)));
+        let public = grpc::Public { key_value, procedures, sql, cluster, changes, history, backups, access, security };
         let grpc = grpc::services(&edge, incoming, public, health)?;
-        Ok(Front { edge, grpc, http, under_way })
+        Ok(Front { edge, audit, grpc, http, under_way })
     }
 }

@@ -7,8 +7,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use cirrus_cluster::ClusterNode;
-use cirrus_proto::CLUSTER_METADATA;
+use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::internal::v1::node_server::NodeServer;
+use cirrus_proto::v1::access_server::AccessServer;
 use cirrus_proto::v1::backups_server::BackupsServer;
 use cirrus_proto::v1::changes_server::ChangesServer;
 use cirrus_proto::v1::cluster_server::ClusterServer;
@@ -16,8 +17,11 @@ use cirrus_proto::v1::history_server::HistoryServer;
 use cirrus_proto::v1::key_value_client::KeyValueClient;
 use cirrus_proto::v1::key_value_server::{KeyValueServer, SERVICE_NAME as KEY_VALUE_SERVICE};
 use cirrus_proto::v1::procedures_server::ProceduresServer;
+use cirrus_proto::v1::security_server::SecurityServer;
 use cirrus_proto::v1::sql_server::SqlServer;
+use cirrus_proto::{CLUSTER_METADATA, Failure};
 use futures::future::{BoxFuture, Either};
+use http_body_util::BodyExt as _;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -26,6 +30,7 @@ use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 use tower_service::Service;
 
+use crate::admission::Admission;
 use crate::answers::CountedBody;
 use crate::backups::BackupsService;
 use crate::changes::Watchers;
@@ -37,12 +42,19 @@ use crate::key_value::KeyValueService;
 use crate::node::NodeService;
 use crate::places::Origin;
 use crate::procedures::ProceduresService;
+use crate::security::{AccessService, Gate, Passage, SecurityService};
 use crate::sql::SqlService;
 use crate::whole_messages::WholeMessages;
 
 /// Maximum size of a message to the public services. It is far above the limits on keys and values. A value that is too large therefore
 /// reaches validation, whose error names the exceeded limit.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// Maximum number of health watches and reflection streams. Strangers may open them.
+const OPEN_STREAMS_MAX: usize = 1024;
+
+/// Strangers may send a request to `Enroll`.
+const SECURITY_MESSAGE_BYTES_MAX: usize = 256 * 1024;
 
 /// Flow-control windows: the number of bytes that a peer may send before this node has read them, first for one request, and then for one
 /// connection.
@@ -73,6 +85,8 @@ pub(crate) fn server(streams_per_connection: u32) -> Server {
 #[derive(Clone)]
 pub(crate) struct Services {
     node: Arc<ClusterNode>,
+    gate: Arc<Gate>,
+    open_streams: Arc<Admission>,
     incoming: Arc<Incoming>,
     key_value: KeyValueServer<KeyValueService>,
     others: Routes,
@@ -80,9 +94,11 @@ pub(crate) struct Services {
 
 type Answer = Result<http::Response<Body>, Infallible>;
 
+type Pending = Either<BoxFuture<'static, Answer>, <Routes as Service<http::Request<Body>>>::Future>;
+
 /// The future of an answer. It wraps the answer's body, so that the waiting bytes are counted.
 pub(crate) struct Answering {
-    answer: Either<BoxFuture<'static, Answer>, <Routes as Service<http::Request<Body>>>::Future>,
+    answer: Pending,
     origin: Option<Origin>,
 }
 
@@ -108,22 +124,57 @@ impl Service<http::Request<Body>> for Services {
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let origin = request.extensions_mut().get_mut::<Origin>().map(|origin| {
             origin.number = origin.place.number_request();
-            origin.place.asked();
             origin.clone()
         });
+        let place = origin.as_ref().map(|origin| &*origin.place);
+        let passed = self.gate.try_pass(place, request.headers(), request.uri().path());
+        let answer = match passed {
+            Ok(Passage::Open(caller)) => self.dispatch(caller, request),
+            Ok(Passage::Slow) => {
+                let (mut services, origin, (parts, body)) = (self.clone(), origin.clone(), request.into_parts());
+                Either::Left(Box::pin(async move {
+                    let place = origin.as_ref().map(|origin| &*origin.place);
+                    match services.gate.pass(place, &parts.headers, parts.uri.path()).await {
+                        Ok(caller) => services.dispatch(caller, http::Request::from_parts(parts, body)).await,
+                        Err(failure) => refusal(failure).await,
+                    }
+                }) as BoxFuture<'static, Answer>)
+            }
+            Err(failure) => refusal(failure),
+        };
+        Answering { answer, origin }
+    }
+}
+
+fn refusal(failure: Failure) -> Pending {
+    Either::Left(Box::pin(async move { Ok(Status::from(failure).into_http()) }))
+}
+
+impl Services {
+    /// Passes a request that the gate has let in to its service.
+    fn dispatch(&mut self, caller: Caller, mut request: http::Request<Body>) -> Pending {
         if let Some(meant) = request.headers().get(CLUSTER_METADATA)
             && let Err(failure) = self.node.check_cluster(meant.as_bytes())
         {
-            let answer: BoxFuture<'static, Answer> = Box::pin(async move { Ok(Status::from(failure).into_http()) });
-            return Answering { answer: Either::Left(answer), origin };
+            return refusal(failure);
         }
-        let service = request.uri().path().split('/').nth(1);
-        let answer = if service == Some(KEY_VALUE_SERVICE) {
-            Either::Left(self.key_value.call(request.map(|body| WholeMessages::new(body, &self.incoming))))
-        } else {
-            Either::Right(self.others.call(request.map(|body| Body::new(WholeMessages::new(body, &self.incoming)))))
+        if !caller.is_anonymous() {
+            request.extensions_mut().insert(caller);
+        }
+        let path = request.uri().path();
+        if path.split('/').nth(1) == Some(KEY_VALUE_SERVICE) {
+            return Either::Left(self.key_value.call(request.map(|body| WholeMessages::new(body, &self.incoming))));
+        }
+        let is_open_stream = path.starts_with("/grpc.") && !path.ends_with("/Check");
+        let admitted = match is_open_stream.then(|| self.open_streams.admit()).transpose() {
+            Ok(admitted) => admitted,
+            Err(failure) => return refusal(failure),
         };
-        Answering { answer, origin }
+        let answer = self.others.call(request.map(|body| Body::new(WholeMessages::new(body, &self.incoming))));
+        let Some(admitted) = admitted else { return Either::Right(answer) };
+        // The answer's body keeps the place until the stream ends.
+        let keep_place = move |frame| (frame, &admitted).0;
+        Either::Left(Box::pin(async move { Ok(answer.await?.map(|body| Body::new(body.map_frame(keep_place)))) }))
     }
 }
 
@@ -136,6 +187,8 @@ pub(crate) struct Public {
     pub(crate) changes: Arc<Watchers>,
     pub(crate) history: HistoryService,
     pub(crate) backups: BackupsService,
+    pub(crate) access: AccessService,
+    pub(crate) security: SecurityService,
 }
 
 /// Creates all services.
@@ -145,7 +198,7 @@ pub(crate) fn services(
     public: Public,
     health: HealthReporter,
 ) -> Result<Services, tonic_reflection::server::Error> {
-    let Public { key_value, procedures, sql, cluster, changes, history, backups } = public;
+    let Public { key_value, procedures, sql, cluster, changes, history, backups, access, security } = public;
     let node = NodeService::new(Arc::clone(edge));
     let others = Routes::new(ProceduresServer::from_arc(procedures).max_decoding_message_size(MESSAGE_BYTES_MAX))
         .add_service(SqlServer::new(sql).max_decoding_message_size(MESSAGE_BYTES_MAX))
@@ -153,13 +206,22 @@ pub(crate) fn services(
         .add_service(ChangesServer::from_arc(changes))
         .add_service(HistoryServer::new(history).max_decoding_message_size(MESSAGE_BYTES_MAX))
         .add_service(BackupsServer::new(backups))
+        .add_service(AccessServer::new(access))
+        .add_service(SecurityServer::new(security).max_decoding_message_size(SECURITY_MESSAGE_BYTES_MAX))
         .add_service(NodeServer::new(node).max_decoding_message_size(cirrus_replication::MESSAGE_BYTES_MAX))
         .add_service(HealthServer::new(HealthService::from_health_reporter(health)))
         .add_service(reflection().build_v1()?)
         // Most released clients of the reflection service still use v1alpha.
         .add_service(reflection().build_v1alpha()?);
     let key_value = KeyValueServer::from_arc(key_value).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    Ok(Services { node: Arc::clone(&edge.node), incoming, key_value, others: others.prepare() })
+    Ok(Services {
+        node: Arc::clone(&edge.node),
+        gate: Arc::clone(&edge.gate),
+        open_streams: Arc::new(Admission::new("health watches and reflection streams", OPEN_STREAMS_MAX)),
+        incoming,
+        key_value,
+        others: others.prepare(),
+    })
 }
 
 fn reflection() -> tonic_reflection::server::Builder<'static> {

@@ -4,8 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_access::{Action, Resource, needs};
 use cirrus_cluster::Routed;
 use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::history_server::History;
 use cirrus_proto::v1::{self, RestoreUsersRequest, RestoreUsersResponse};
 use tokio::sync::{mpsc, watch};
@@ -55,13 +57,19 @@ impl HistoryService {
         HistoryService { edge, admission, restore_users: Rpc::new("History/RestoreUsers"), stopping, rpcs: Rpcs::new() }
     }
 
-    fn admit(&self) -> Result<Admitted, Failure> {
+    fn admit(&self, caller: &Caller) -> Result<Admitted, Failure> {
         self.edge.node.check_speaks_for_cluster()?;
-        self.admission.admit()
+        self.admission.admit_for(caller)
     }
 
-    async fn read<R>(&self, reading: impl Future<Output = Result<R, Failure>>) -> Result<Routed<R>, Failure> {
-        let (_admitted, mut stopping) = (self.admit()?, self.stopping.clone());
+    async fn read<R>(
+        &self,
+        arrival: &Arrival,
+        resource: Resource<'_>,
+        reading: impl Future<Output = Result<R, Failure>>,
+    ) -> Result<Routed<R>, Failure> {
+        self.edge.gate.check_with_latest(&arrival.caller, Action::Read, resource).await?;
+        let (_admitted, mut stopping) = (self.admit(&arrival.caller)?, self.stopping.clone());
         tokio::select! {
             answer = reading => answer.map(Routed::anywhere),
             failure = stops(&mut stopping) => Err(failure),
@@ -70,18 +78,19 @@ impl HistoryService {
 
     async fn get_past(
         &self,
-        _: Arrival,
+        arrival: Arrival,
         request: v1::HistoryGetRequest,
     ) -> Result<Routed<v1::HistoryGetResponse>, Failure> {
-        self.read(self.edge.node.get_past(request)).await
+        self.read(&arrival, Resource::Key(&request.key.clone()), self.edge.node.get_past(request)).await
     }
 
     async fn query_past(
         &self,
-        _: Arrival,
+        arrival: Arrival,
         request: v1::HistoryQueryRequest,
     ) -> Result<Routed<v1::HistoryQueryResponse>, Failure> {
-        self.read(self.edge.node.query_past(request)).await
+        self.read(&arrival, needs::database(request.database.clone().as_ref())?, self.edge.node.query_past(request))
+            .await
     }
 
     /// In the metrics, the request counts as answered once the stream is open.
@@ -89,7 +98,7 @@ impl HistoryService {
         &self,
         request: RestoreUsersRequest,
     ) -> Result<ReceiverStream<Result<RestoreUsersResponse, Status>>, Failure> {
-        let (observation, admitted) = (self.restore_users.begin(), self.admit());
+        let (observation, admitted) = (self.restore_users.begin(), self.admit(&Caller::default()));
         observation.answer(code_of(&admitted));
         let (admitted, node, mut stopping) = (admitted?, Arc::clone(&self.edge.node), self.stopping.clone());
         let (messages, stream) = mpsc::channel(1);

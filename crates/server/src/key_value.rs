@@ -22,6 +22,7 @@ use crate::edge::{Arrival, Edge, check_consistency, fitting, read_span};
 use crate::handlers::handlers;
 use crate::pipeline::{Pipeline, Pipelines};
 use crate::scan::Scans;
+use crate::security::caller_of;
 
 /// Serves keys and values.
 pub(crate) struct KeyValueService {
@@ -39,7 +40,7 @@ handlers! {
         type PipelineStream = Pipeline;
 
         async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-            Ok(Response::new(self.watchers.watch(request.into_inner()).await?))
+            Ok(Response::new(self.watchers.watch(caller_of(request.extensions()), request.into_inner()).await?))
         }
 
         async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {

@@ -6,8 +6,8 @@
 //! ([`serve`]).
 //!
 //! ```text
-//! connection ─► connections, places (bounded) ─► HTTP/2 ─► service ─► edge: admission, deadline, validation, routing,
-//!     span, metrics ─► ClusterNode ─► answer, with the leader's address where the request was forwarded
+//! connection ─► connections, places (bounded) ─► TLS ─► HTTP/2 ─► gate ─► service ─► edge: admission, deadline, validation,
+//!     rights, routing, span, metrics ─► ClusterNode ─► answer, with the leader's address where the request was forwarded
 //! ```
 //!
 //! Invariants:
@@ -15,6 +15,7 @@
 //!   requests and bytes of one pipeline, a scan's pages, waiting answers. A client that exceeds a limit is refused with a retry delay, or
 //!   slowed down.
 //! - A connection is closed if its client begins a request and does not finish it, or does not read its answers.
+//! - No request is read before the gate has found out who sends it.
 //! - A request is validated before it is routed, so that an invalid one never takes up space in a shard's mailbox, the queue of its
 //!   commands.
 //! - A request that another node forwarded is not forwarded again.
@@ -54,6 +55,7 @@ mod places;
 mod procedures;
 mod readiness;
 mod scan;
+mod security;
 pub mod serve;
 mod simulated;
 mod sql;
@@ -67,5 +69,6 @@ mod whole_messages;
 
 pub use cirrus_cluster::{DATA_FORMAT, doctor};
 pub use config::{ConfigError, Flags, Scheduling, ServerConfig};
+pub use http::fuzz_address;
 pub use serve::{ServeError, run};
 pub use simulated::SimulatedNode;

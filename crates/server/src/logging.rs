@@ -18,16 +18,42 @@ use crate::traces::Traces;
 const MUTED: &str = "openraft::raft::raft_inner=off,openraft::raft::stream_append=off";
 
 /// Where the log goes: to the open file, or else to standard error.
-struct Destination(Mutex<Option<File>>);
+struct Destination(Mutex<Option<File>>, Colours);
+
+/// Whether the log is coloured.
+type Colours = bool;
+
+/// Escapes the control characters in one event, so that a caller's text cannot forge a line or steer a terminal.
+fn on_one_line(event: &[u8], colours: Colours) -> Vec<u8> {
+    let (text, mut line) = (String::from_utf8_lossy(event), String::with_capacity(event.len()));
+    let body = text.strip_suffix('\n').unwrap_or(&text);
+    for (at, letter) in body.char_indices() {
+        let sets_colour = || {
+            body[at + 1..]
+                .strip_prefix('[')
+                .is_some_and(|rest| rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';').starts_with('m'))
+        };
+        match letter {
+            '\x1b' if colours && sets_colour() => line.push(letter),
+            '\n' => line.push_str("\\n"),
+            // This form is also valid in JSON.
+            _ if letter.is_control() => line.push_str(&format!("\\u{:04x}", letter as u32)),
+            _ => line.push(letter),
+        }
+    }
+    (line + "\n").into_bytes()
+}
 
 impl Write for &Destination {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+    /// `tracing` passes each event in one call.
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let bytes = &on_one_line(event, self.1);
         match &mut *self.0.lock() {
             // If the file's disk is full, the line should at least appear somewhere.
             Some(file) => file.write_all(bytes).or_else(|_| io::stderr().write_all(bytes))?,
             None => io::stderr().write_all(bytes)?,
         }
-        Ok(bytes.len())
+        Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -49,12 +75,13 @@ pub(crate) fn initialise(
     traces: Option<&Traces>,
 ) -> Result<impl Future<Output = ()> + use<>, ServeError> {
     let path = section.file.clone();
-    let destination = Arc::new(Destination(Mutex::new(open(&path)?)));
+    let colours = path.is_empty() && io::stderr().is_terminal();
+    let destination = Arc::new(Destination(Mutex::new(open(&path)?), colours));
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(Arc::clone(&destination))
         // Otherwise a failed write is reported with `eprintln!`, which panics once the terminal has been closed.
         .log_internal_errors(false)
-        .with_ansi(path.is_empty() && io::stderr().is_terminal());
+        .with_ansi(colours);
     let lines = match section.format {
         LogFormat::Text => lines.boxed(),
         LogFormat::Json => lines.json().boxed(),
@@ -77,4 +104,15 @@ pub(crate) fn initialise(
             }
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_callers_text_cannot_forge_a_line() {
+        assert_eq!(on_one_line(b"a\nERROR b\r\x1b[2J\x1b[1m\n", false), b"a\\nERROR b\\u000d\\u001b[2J\\u001b[1m\n");
+        assert_eq!(on_one_line(b"\x1b[1;31ma\x1b[2J\n", true), b"\x1b[1;31ma\\u001b[2J\n");
+    }
 }

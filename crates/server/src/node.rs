@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::node_server::Node;
 use cirrus_proto::internal::v1::{
     DescribeReplicaRequest, DescribeReplicaResponse, ExecuteRequest, ExecuteResponse, FollowLocalLogsResponse,
-    GreetRequest, GreetResponse, HashReplicaRequest, HashReplicaResponse, InstallSnapshotResponse, JoinRequest,
-    JoinResponse, SnapshotChunk, execute_request, execute_response,
+    GreetRequest, GreetResponse, Greeting, HashReplicaRequest, HashReplicaResponse, InstallSnapshotResponse,
+    JoinRequest, JoinResponse, SnapshotChunk, execute_request, execute_response,
 };
 use cirrus_proto::v1::FollowLogsRequest;
+use cirrus_proto::{Failure, Reason};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
@@ -18,6 +18,7 @@ use tracing::Instrument as _;
 use crate::edge::{Arrival, Edge, Outlet};
 use crate::observation::Rpc;
 use crate::places::Origin;
+use crate::security::certified_node;
 use crate::traces;
 
 /// Serves requests from other nodes.
@@ -58,7 +59,7 @@ impl NodeService {
                 let origin = extensions.get::<Origin>().cloned();
                 // `deadline_stated` is true, because the forwarding node has passed on the original deadline.
                 let outlet = origin.map(|origin| Outlet { origin, deadline_stated: true, admitted: false });
-                let arrival = Arrival { deadline, forwarded: true, outlet };
+                let arrival = Arrival { caller: Default::default(), deadline, forwarded: true, outlet };
                 let routed = self.edge.read(shard_id, &query, &arrival).await?;
                 (execute_response::Kind::Result(routed.value), 0)
             }
@@ -72,9 +73,24 @@ impl NodeService {
                 // Boxed, since the future of every forwarded request would otherwise be as large as this one.
                 (execute_response::Kind::History(Box::pin(node.answer_history(shard_id, request, deadline)).await?), 0)
             }
+            Some(execute_request::Kind::Security(request)) => {
+                (execute_response::Kind::Security(Box::pin(node.answer_security(request, deadline)).await?), 0)
+            }
             None => return Err(Failure::invalid_field("kind", "one must be set")),
         };
         Ok(ExecuteResponse { kind: Some(kind), applied_index })
+    }
+}
+
+/// Checks that a node with a certificate greets as itself.
+fn check_sender(extensions: &http::Extensions, greeting: Option<&Greeting>) -> Result<(), Failure> {
+    let stated_id = greeting.and_then(|greeting| greeting.node.as_ref()).map_or(0, |node| node.node_id);
+    match certified_node(extensions).filter(|certified_id| *certified_id != stated_id) {
+        None => Ok(()),
+        Some(id) => Err(Failure::new(
+            Reason::PermissionDenied,
+            format!("node {stated_id} greets with the certificate of node {id}"),
+        )),
     }
 }
 
@@ -94,7 +110,8 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<InstallSnapshotResponse>, Status> {
-        self.edge.node.replication().serve_snapshot(request.into_inner()).await.map(Response::new)
+        let certified_id = certified_node(request.extensions());
+        self.edge.node.replication().serve_snapshot(request.into_inner(), certified_id).await.map(Response::new)
     }
 
     async fn execute(&self, request: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
@@ -107,10 +124,12 @@ impl Node for NodeService {
     }
 
     async fn greet(&self, request: Request<GreetRequest>) -> Result<Response<GreetResponse>, Status> {
+        check_sender(request.extensions(), request.get_ref().from.as_ref())?;
         Ok(Response::new(self.edge.node.greet(request.into_inner()).await?))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
+        check_sender(request.extensions(), request.get_ref().from.as_ref())?;
         let observation = self.join.begin();
         let outcome = self.edge.node.join(request.into_inner()).await;
         observation.answer(crate::edge::code_of(&outcome));

@@ -32,6 +32,15 @@ fn install() -> Result<PrometheusHandle, BuildError> {
         .install_recorder()?;
     metrics::describe_counter!("cirrus_requests_total", "Requests answered, by rpc and gRPC status code");
     metrics::describe_histogram!("cirrus_request_seconds", "From a request's arrival to its answer, by rpc");
+    metrics::describe_counter!("cirrus_denied_total", "Requests that lacked valid credentials or a right");
+    metrics::describe_counter!("cirrus_handshake_failures_total", "TLS handshakes that failed");
+    metrics::describe_counter!("cirrus_audit_failures_total", "Times that audit events could not be written");
+    metrics::describe_counter!("cirrus_share_refusals_total", "Requests whose turn did not come in time");
+    metrics::describe_gauge!(
+        "cirrus_certificate_expiry_timestamp_seconds",
+        "When the node's certificate expires, in Unix seconds"
+    );
+    metrics::gauge!("cirrus_certificate_expiry_timestamp_seconds").increment(0);
     metrics::describe_gauge!("cirrus_requests_in_flight", "Requests under way, by kind");
     metrics::describe_gauge!("cirrus_connections", "Open connections, by listener");
     metrics::describe_counter!("cirrus_connections_refused_total", "Connections closed at once: too many are open");

@@ -12,9 +12,10 @@
 use std::collections::BTreeMap;
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use cirrus_tls::{Certificate, Certified};
 use metrics::{Counter, Gauge};
 use nix::sys::socket::{Shutdown, shutdown};
 use tokio::net::TcpStream;
@@ -83,6 +84,10 @@ pub(crate) struct Place {
     next_request: AtomicU64,
     /// Answers that wait for the client.
     pub(crate) waiting: Waiting,
+    /// Set if the connection uses TLS, with the client's certificate if it has shown one.
+    pub(crate) tls: OnceLock<Option<Certified>>,
+    /// The share id of the last request's caller; 0 if it has none.
+    caller: AtomicU64,
 }
 
 /// The connection on which a request arrived, and the request's number on it.
@@ -109,6 +114,21 @@ impl Place {
             received_before: AtomicU64::new(0),
             next_request: AtomicU64::new(0),
             waiting: Waiting::new(Arc::clone(answers)),
+            tls: OnceLock::new(),
+            caller: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the client's certificate.
+    pub(crate) fn certificate(&self) -> Option<&Certificate> {
+        Some(&self.tls.get()?.as_ref()?.certificate)
+    }
+
+    /// Records that the gate has let a request in. Until then, the connection makes way for others, so strangers cannot take all places.
+    pub(crate) fn belongs_to(&self, share_id: Option<u64>) {
+        self.caller.store(share_id.unwrap_or(0), Ordering::Relaxed);
+        if self.phase.load(Ordering::Relaxed) == phase::OPENING {
+            self.asked();
         }
     }
 
@@ -178,6 +198,15 @@ struct Open {
     unfinished_since: Instant,
     /// The time at which the client last read something or had nothing to read.
     taken_at: Instant,
+}
+
+/// Returns the caller that has more than half of something, if there is one.
+fn greedy_caller(open: &BTreeMap<u64, Open>, amount: impl Fn(&Place) -> usize) -> Option<u64> {
+    let mut sums: BTreeMap<u64, usize> = BTreeMap::new();
+    open.values()
+        .for_each(|entry| *sums.entry(entry.place.caller.load(Ordering::Relaxed)).or_default() += amount(&entry.place));
+    let total: usize = sums.values().sum();
+    sums.into_iter().find(|(caller, sum)| *caller != 0 && *sum > total / 2).map(|(caller, _)| caller)
 }
 
 /// The places of a listener.
@@ -264,7 +293,7 @@ impl Places {
     }
 
     /// Returns the connection to replace: the oldest one that never sent a complete request, or else the oldest one that waits for its
-    /// client's next request.
+    /// client's next request, or else the newest one of a caller that has more than half of all.
     fn displaceable(&self, open: &BTreeMap<u64, Open>) -> Option<u64> {
         let oldest = |makes_way: fn(&Place) -> bool| {
             open.iter().find(|(_, entry)| makes_way(&entry.place)).map(|(number, _)| *number)
@@ -274,7 +303,14 @@ impl Places {
             phase::LINK => place.received.load(Ordering::Relaxed) < LINK_OPENING_BYTES,
             _ => false,
         };
-        oldest(never_asked).or_else(|| oldest(|place| place.phase.load(Ordering::Relaxed) == phase::ANSWERED))
+        oldest(never_asked).or_else(|| oldest(|place| place.phase.load(Ordering::Relaxed) == phase::ANSWERED)).or_else(
+            || {
+                let greedy = greedy_caller(open, |_| 1)?;
+                open.iter()
+                    .rfind(|(_, entry)| entry.place.caller.load(Ordering::Relaxed) == greedy)
+                    .map(|(number, _)| *number)
+            },
+        )
     }
 
     /// Frees a connection's place. Call it before closing the socket.
@@ -287,7 +323,9 @@ impl Places {
     pub(crate) fn look(&self) {
         self.answers.report();
         let now = Instant::now();
-        self.open().retain(|_, entry| match self.given_up(entry, now) {
+        let mut open = self.open();
+        let greedy = self.answers.is_full().then(|| greedy_caller(&open, |place| place.waiting.bytes())).flatten();
+        open.retain(|_, entry| match self.given_up(entry, now, greedy) {
             Some(why) => {
                 self.close(entry, why);
                 false
@@ -296,7 +334,8 @@ impl Places {
         });
     }
 
-    fn given_up(&self, entry: &mut Open, now: Instant) -> Option<Why> {
+    /// `greedy` is the caller whose unread answers leave no room for those of the others.
+    fn given_up(&self, entry: &mut Open, now: Instant, greedy: Option<u64>) -> Option<Why> {
         let place = &entry.place;
         let (phase, received) = (place.phase.load(Ordering::Relaxed), place.received.load(Ordering::Relaxed));
         let finished = match phase {
@@ -318,6 +357,11 @@ impl Places {
             (entry.sent, entry.taken_at) = (sent, now);
         }
         let idle = if self.answers.is_full() { self.patience.idle_when_full } else { self.patience.idle };
+        let idle = if greedy == Some(place.caller.load(Ordering::Relaxed)) {
+            idle.min(self.patience.look_interval)
+        } else {
+            idle
+        };
         (now.duration_since(entry.taken_at) >= idle).then_some(Why::Idle)
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_access::{Action, Resource};
 use cirrus_cluster::Routed;
 use cirrus_engine::schedules;
 use cirrus_proto::internal::v1::{Command, command, query, query_result, reply};
@@ -17,6 +18,7 @@ use cirrus_proto::v1::{
     UploadLibraryRequest, UploadLibraryResponse,
 };
 use cirrus_proto::{Failure, Reason};
+use futures::StreamExt as _;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use tracing::Instrument as _;
@@ -24,6 +26,7 @@ use tracing::Instrument as _;
 use crate::edge::{Arrival, Edge, fitting, mismatched_reply, read_span};
 use crate::handlers::handlers;
 use crate::logs::{Events, Logs};
+use crate::security::caller_of;
 
 /// How long to wait for each node when collecting the list of running calls.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -40,7 +43,13 @@ handlers! {
         type FollowLogsStream = Events;
 
         async fn follow_logs(&self, request: Request<FollowLogsRequest>) -> Result<Response<Events>, Status> {
-            Ok(Response::new(self.logs.follow(request.into_inner())?))
+            let (edge, caller) = (Arc::clone(&self.edge), caller_of(request.extensions()));
+            let while_allowed = move |event| {
+                let (rights, resource) = (edge.gate.rights(), Resource::Request("Procedures/FollowLogs"));
+                rights.check_again(&rights.policy(), &caller, |check| check(Action::Upload, resource))?;
+                event
+            };
+            Ok(Response::new(self.logs.follow(request.into_inner())?.map(while_allowed).boxed()))
         }
     }
 
@@ -86,8 +95,8 @@ impl ProceduresService {
         request: ScheduleProcedureRequest,
     ) -> Result<Routed<ScheduleProcedureResponse>, Failure> {
         // Check the call now, for example whether all its keys are in one shard. Otherwise its errors would only appear when the call is
-        // due.
-        self.edge.route(&Command { kind: Some(command::Kind::Call(schedules::call(&request))) })?;
+        // due. Nobody may schedule a call that it could not make itself.
+        self.edge.route(&Command::of(&arrival.caller, command::Kind::Call(schedules::call(&request))))?;
         self.edge.node.schedule_procedure(request, arrival.deadline).await.map(Routed::anywhere)
     }
 
@@ -96,7 +105,8 @@ impl ProceduresService {
     async fn run(&self, arrival: Arrival, request: CallRequest) -> Result<Routed<CallResponse>, Failure> {
         let any_replica = request.consistency != 0;
         let is_read = !request.dry_run && (any_replica || self.edge.node.evaluators().is_read_only(&request));
-        let command = Command { kind: Some(command::Kind::Call(request)) };
+        // A read-only call needs fewer rights than a command, so the caller is added only when the call runs as one.
+        let mut command = Command::own(command::Kind::Call(request));
         let shard_id = self.edge.route(&command)?;
         if is_read && let Some(command::Kind::Call(request)) = &command.kind {
             let span = read_span(self.rpcs.call.name(), shard_id);
@@ -112,6 +122,8 @@ impl ProceduresService {
                 Err(failure) => return Err(failure),
             }
         }
+        self.edge.gate.rights().check(&arrival.caller, |check| cirrus_access::needs::of_command(&command, check))?;
+        command.caller = Some(arrival.caller.clone());
         let routed = self.edge.execute_on(shard_id, &self.rpcs.call, &arrival, command).await?;
         fitting(routed, |reply| if let reply::Kind::Call(value) = reply { Some(value) } else { None })
     }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use cirrus_cluster::{ClusterNode, NodeConfig};
+use cirrus_cluster::{ClusterNode, NodeConfig, SecurityConfig};
 use cirrus_machine::Machine;
 use cirrus_proto::Failure;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -15,11 +15,13 @@ use tonic_health::server::HealthReporter;
 
 use crate::answers::Answers;
 use crate::config::{ConfigError, ServerConfig};
-use crate::connections::{Connection, Connections};
+use crate::connections::Connections;
 use crate::front::Front;
 use crate::http::{Gateway, HttpHosts, LateEdge, WholeBodies};
 use crate::incoming::Incoming;
 use crate::places::{Patience, Places, Protocol};
+use crate::security::transport::Opened;
+use crate::security::{Gate, setup};
 use crate::stop::Stop;
 use crate::traces::Traces;
 use crate::{grpc, http, logging, observation, readiness, supervisor, validation};
@@ -52,6 +54,9 @@ pub enum ServeError {
         /// The error from the operating system.
         source: std::io::Error,
     },
+    /// The node lacks a certificate, or cannot use it.
+    #[error("{0}")]
+    Security(String),
     /// The node's storage could not be opened, or belongs to another node.
     #[error(transparent)]
     Start(#[from] Failure),
@@ -76,6 +81,16 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Re
 
     let (grpc_listener, grpc_address) = listen(&config.listen).await?;
     let (http_listener, http_address) = listen(&config.http_listen).await?;
+    tokio::pin!(shutdown);
+    let security = tokio::select! {
+        prepared = setup::prepare(&config, [grpc_address, http_address]) => prepared?,
+        () = &mut shutdown => return Ok(()),
+    };
+    let tls = security.tls.clone();
+    let mut machine = Machine::system();
+    if let Some(tls) = &tls {
+        machine.connector = tls.node_connector(config.insecure);
+    }
     let stop = Stop::new();
     // Dropping this set ends the background tasks, no matter how the function returns.
     let mut background = JoinSet::new();
@@ -101,25 +116,28 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Re
     let sphivedb = http::sphivedb(Arc::clone(&late_edge), bodies(config.sql.http_body_bytes), hosts);
     let clients = http::limited(http::gateway(gateway).merge(sphivedb), HTTP_REQUESTS_MAX);
     let router = http::router(stop.state.subscribe(), recorder.clone()).merge(clients);
-    background.spawn(http::serve(http_connections, router));
+    background.spawn(http::serve(http_connections, tls.clone(), http_address, router));
 
     let address = config.advertise.clone().unwrap_or_else(|| grpc_address.to_string());
     let told_http_address = advertised_http(&config, &address, http_address);
-    let node = ClusterNode::start(node_config(&config, Machine::system(), address.clone(), told_http_address)).await?;
+    let node = ClusterNode::start(node_config(&config, machine, security, address.clone(), told_http_address)).await?;
     background.spawn(readiness::follow(Arc::clone(&node), stop.state.clone(), stop.streams.clone()));
     let health = HealthReporter::new();
     background.spawn(readiness::report(stop.state.subscribe(), health.clone()));
 
     cirrus_proto::expect_operations(limits.operations);
-    let Front { edge, grpc: services, http: http_services, under_way } =
+    let Front { edge, audit, grpc: services, http: http_services, under_way } =
         Front::new(&node, &config, incoming, &stop, health)?;
+    let gate = Arc::clone(&edge.gate);
+    background.spawn(Arc::clone(&audit).run());
+    background.spawn(Arc::clone(&gate).follow_provider());
     // These cannot fail, since nothing else sets them.
     let _ = late_edge.set(edge);
     let _ = late_services.set(http_services);
     let (links, accepted_links) = mpsc::channel(1);
-    background.spawn(serve_links(Arc::clone(&node), accepted_links));
+    background.spawn(serve_links(Arc::clone(&node), gate, accepted_links));
     let connections = Connections::new(grpc_listener, places("grpc", Protocol::Http2, connections_max));
-    let accepted = connections.into_stream(links);
+    let accepted = connections.into_stream(Some(links), tls.clone());
     let mut closing = stop.listeners.subscribe();
     let serving =
         grpc::server(limits.streams_per_connection).serve_with_incoming_shutdown(services, accepted, async move {
@@ -131,6 +149,7 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Re
         grpc = %grpc_address,
         http = %http_address,
         advertise = address,
+        tls = tls.is_some(),
         version = env!("CARGO_PKG_VERSION"),
         "listening"
     );
@@ -141,6 +160,9 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Re
         result = &mut serving => result?,
         () = shutdown => stop.run(&node, &under_way, serving).await?,
     }
+    if let Err(failure) = audit.flush(false).await {
+        tracing::error!(%failure, "the last audit events are lost");
+    }
     if let Some(traces) = traces {
         traces.stop().await;
     }
@@ -149,11 +171,14 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Re
 }
 
 /// Serves links, the connections on which other nodes send Raft messages. Dropping the future closes them.
-async fn serve_links(node: Arc<ClusterNode>, mut accepted: mpsc::Receiver<Connection>) {
+async fn serve_links(node: Arc<ClusterNode>, gate: Arc<Gate>, mut accepted: mpsc::Receiver<Opened>) {
     let mut open = JoinSet::new();
     loop {
         tokio::select! {
-            Some(connection) = accepted.recv() => drop(open.spawn(node.replication().serve_link(connection))),
+            Some(link) = accepted.recv() => if gate.admits_link(&link.place) {
+                let certified_id = link.place.certificate().and_then(|certificate| certificate.node_id());
+                open.spawn(node.replication().serve_link(link, certified_id));
+            },
             Some(_) = open.join_next() => {}
             // The listener and all links are closed.
             else => return,
@@ -183,6 +208,7 @@ fn advertised_http(config: &ServerConfig, grpc_address: &str, http_address: Sock
 pub(crate) fn node_config(
     config: &ServerConfig,
     machine: Machine,
+    security: SecurityConfig,
     address: String,
     http_address: String,
 ) -> NodeConfig {
@@ -205,6 +231,7 @@ pub(crate) fn node_config(
         storage: config.storage.storage(),
         suspension: config.procedures.suspension(),
         logs: config.procedures.logs(),
+        security,
     }
 }
 

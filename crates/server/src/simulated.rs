@@ -42,7 +42,8 @@ impl SimulatedNode {
         adjust: impl FnOnce(&mut NodeConfig),
     ) -> Result<SimulatedNode, ServeError> {
         let (address, http_address) = (config.listen.clone(), config.http_listen.clone());
-        let mut node_config = node_config(config, machine, address, http_address);
+        let mut node_config =
+            node_config(config, machine, crate::security::setup::without_tls(config), address, http_address);
         adjust(&mut node_config);
         let node = ClusterNode::start(node_config).await?;
         let incoming = Incoming::new(config.limits.request_bytes);
@@ -67,7 +68,7 @@ impl SimulatedNode {
                     if let Ok(first) = connection.stream.read_u8().await {
                         connection.first = Some(first);
                         match first {
-                            LINK_FIRST_BYTE => node.replication().serve_link(connection).await,
+                            LINK_FIRST_BYTE => node.replication().serve_link(connection, None).await,
                             _ => drop(clients.send(io::Result::Ok(connection))),
                         }
                     }

@@ -44,6 +44,7 @@ pub(crate) fn validate(config: &ServerConfig) -> Result<(), ConfigError> {
     require(!config.data_dir.as_os_str().is_empty(), "data_dir", "must not be empty")?;
     cirrus_cluster::check_zone(&config.zone).map_err(|problem| invalid("zone", problem))?;
     addresses(config)?;
+    security(config)?;
     replication(config)?;
     limits(config)?;
     procedures(config)?;
@@ -106,6 +107,54 @@ fn founding(config: &ServerConfig) -> Result<(), ConfigError> {
         expected <= 1 || expected as usize <= named + 1,
         "expect",
         format!("{expected} nodes are to create a cluster, but join names {named}: name all of them"),
+    )
+}
+
+fn security(config: &ServerConfig) -> Result<(), ConfigError> {
+    let (lifetime_ms, most) = (config.tls.certificate_lifetime_ms, 3650 * DAY_MS);
+    let problem = format!("must be 0, or 3000 to {most}, not {lifetime_ms}");
+    require(lifetime_ms == 0 || (3000..=most).contains(&lifetime_ms), "tls.certificate_lifetime_ms", problem)?;
+    require(
+        (1000..=10 * most).contains(&config.audit.keep_ms),
+        "audit.keep_ms",
+        format!("must be 1000 to {}", 10 * most),
+    )?;
+    require(
+        (1..=MIB_MAX as u64).contains(&config.audit.keep_mib),
+        "audit.keep_mib",
+        format!("must be 1 to {MIB_MAX}"),
+    )?;
+    let jwt = &config.jwt;
+    let named = [("jwt.keys", &jwt.keys), ("jwt.issuer", &jwt.issuer), ("jwt.audience", &jwt.audience)];
+    if named.iter().any(|(_, value)| !value.is_empty()) {
+        named
+            .iter()
+            .try_for_each(|(field, value)| require(!value.is_empty(), field, "must be set for an identity provider"))?;
+        require(
+            !jwt.keys.contains("://") || jwt.keys.starts_with("https://"),
+            "jwt.keys",
+            "must be a file, or begin with https://",
+        )?;
+    }
+    let [key_dir, key_command, key_ring] =
+        [&config.encryption.key_dir, &config.encryption.key_command, &config.encryption.key_ring]
+            .map(|path| std::path::absolute(path).ok());
+    require(
+        key_dir.is_none() || key_command.is_none(),
+        "encryption.key_command",
+        "cannot be set together with key_dir",
+    )?;
+    require(
+        key_ring.is_none() || key_dir.is_some() || key_command.is_some(),
+        "encryption.key_ring",
+        "needs key_dir or key_command",
+    )?;
+    let is_inside =
+        key_dir.zip(std::path::absolute(&config.data_dir).ok()).is_some_and(|(keys, data)| keys.starts_with(data));
+    require(
+        !is_inside,
+        "encryption.key_dir",
+        "must be outside the data directory, or every copy of that would have the key",
     )
 }
 

@@ -144,7 +144,7 @@ impl Network {
     /// Returns what opens connections from a host.
     pub(crate) fn connector(&self, host: usize) -> Connector {
         let network = self.clone();
-        Connector::simulated(Arc::new(move |address| network.clone().dial(host, address).boxed()))
+        Connector::new(Arc::new(move |address, _| network.clone().dial(host, address).boxed()))
     }
 
     async fn dial(self, from: usize, address: String) -> io::Result<Box<dyn Stream>> {

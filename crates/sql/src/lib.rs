@@ -71,6 +71,7 @@ pub use id::DatabaseId;
 pub use keys::{database_of_entry, database_of_page, page_key, page_prefix, prefixes_of, slot_of_key};
 pub use library::initialize;
 pub use listing::{DatabaseInfo, Description, ListFilter, ListPage, SchemaObject, UpgradeFailure, list};
+pub use page::fuzz_page;
 pub use page_sets::{has_contents_of, is_live, sweep_page_sets};
 pub use removal::Removal;
 pub use schema::{Migration, Schema};

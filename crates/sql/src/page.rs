@@ -59,6 +59,14 @@ fn longest_run_of_zeros(page: &[u8]) -> (usize, usize) {
     longest
 }
 
+/// A fuzz target (crates/fuzz).
+#[doc(hidden)]
+pub fn fuzz_page(bytes: &[u8]) {
+    let mut page = vec![0; bytes.len()];
+    let _ = decode(bytes, &mut page);
+    assert!(decode(&encode(bytes), &mut page) && page == bytes);
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

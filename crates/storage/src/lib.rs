@@ -36,7 +36,7 @@ mod state;
 pub use durable_files::{create_directory, remove_directory, replace_file};
 pub use error::StorageError;
 pub use inspection::{InspectedLog, InspectedState, LoggedReplica};
-pub use log::{Done, EncodedEntry, LogConfig, LogState, NodeLog, ShardLog};
+pub use log::{Done, EncodedEntry, LogConfig, LogState, NodeLog, ShardLog, fuzz_record};
 pub use resources::{SharedResources, StorageConfig};
 pub use sealed::{seal, unseal};
 pub use state::{

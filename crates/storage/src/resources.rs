@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cirrus_encryption::Keys;
 use cirrus_machine::{Disk, SystemDisk};
 use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, Env, InfoLogger, LogLevel, Options, WriteBufferManager};
 
@@ -60,6 +61,7 @@ pub struct SharedResources {
     disk: Arc<dyn Disk>,
     /// `None` on a simulated disk, which RocksDB cannot use.
     rocksdb: Option<RocksDbResources>,
+    pub(crate) keys: Keys,
 }
 
 /// The resources that all RocksDB instances share.
@@ -86,7 +88,13 @@ impl SharedResources {
     pub fn on(disk: Arc<dyn Disk>, config: StorageConfig) -> Result<Self, StorageError> {
         crate::state::describe_metrics();
         let rocksdb = if disk.is_simulated() { None } else { Some(RocksDbResources::new(&config)?) };
-        Ok(Self { config, disk, rocksdb })
+        Ok(Self { config, disk, rocksdb, keys: Keys::default() })
+    }
+
+    /// Sets the keys that readers need for the states' sealed values. Storage itself treats these like any other bytes.
+    #[must_use]
+    pub fn with_keys(self, keys: Keys) -> Self {
+        Self { keys, ..self }
     }
 
     /// Returns the configuration of these resources.

@@ -54,8 +54,13 @@ pub(crate) struct CirrusDriver {
 }
 
 impl CirrusDriver {
-    pub(crate) async fn connect(endpoints: &[String], connections: usize, patience: Duration) -> anyhow::Result<Self> {
-        let mut config = ClientConfig::new(endpoints);
+    pub(crate) async fn connect(
+        endpoints: &[String],
+        credentials: &cirrus_client::Credentials,
+        connections: usize,
+        patience: Duration,
+    ) -> anyhow::Result<Self> {
+        let mut config = ClientConfig::new(endpoints).with_credentials(credentials)?;
         config.request_ids = false;
         config.connections_per_node = connections;
         let client = patiently(patience, &format!("cirrus at {}", endpoints.join(",")), async || {

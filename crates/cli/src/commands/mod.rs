@@ -23,6 +23,7 @@ mod recover;
 mod running;
 mod scan;
 mod schedules;
+mod security;
 mod serve;
 mod signals;
 mod sql;
@@ -69,9 +70,15 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::Import(command) => on_one_thread(import::run(&global, command)),
         Command::Proc(command) => on_one_thread(procedures::run(&global, command)),
         Command::Sql(command) => on_one_thread(sql::run(&global, command)),
+        Command::Security(command) => on_one_thread(security::run(&global, command)),
         Command::Bench(args) => {
             let runtime = Builder::new_multi_thread().enable_all().build()?;
-            runtime.block_on(cirrus_bench::run(args, global.endpoints, global.output == Format::Json))?;
+            runtime.block_on(cirrus_bench::run(
+                args,
+                global.endpoints.clone(),
+                global.credentials(),
+                global.output == Format::Json,
+            ))?;
             Ok(ExitCode::SUCCESS)
         }
         Command::Config => manual::config(),

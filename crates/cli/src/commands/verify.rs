@@ -53,10 +53,6 @@ fn name(outcome: VerifyOutcome) -> &'static str {
     }
 }
 
-fn hexadecimal(hash: &[u8]) -> String {
-    hash.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn print(shards: &[VerifyResponse]) -> std::io::Result<()> {
     let mut table = output::table(["SHARD", "OUTCOME", "INDEX", "NODE", "KEYS", "BYTES", "HASH"]);
     for shard in shards {
@@ -77,7 +73,11 @@ fn row(shard: &VerifyResponse, replica: &VerifiedReplica) -> [String; 7] {
         replica.node_id.to_string(),
         number(replica.keys),
         number(replica.bytes),
-        if compared { hexadecimal(&replica.hash).chars().take(HASH_DIGITS).collect() } else { replica.problem.clone() },
+        if compared {
+            cirrus_proto::hex(&replica.hash).chars().take(HASH_DIGITS).collect()
+        } else {
+            replica.problem.clone()
+        },
     ]
 }
 
@@ -85,7 +85,7 @@ fn object(shards: &[VerifyResponse]) -> Value {
     let replica = |replica: &VerifiedReplica| match replica.problem.is_empty() {
         true => json!({
             "node_id": replica.node_id,
-            "hash": hexadecimal(&replica.hash),
+            "hash": cirrus_proto::hex(&replica.hash),
             "keys": replica.keys,
             "bytes": replica.bytes,
         }),

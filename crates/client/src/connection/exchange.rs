@@ -30,6 +30,9 @@ impl tower_service::Service<Request<Body>> for Connection {
         if let Some(cluster) = self.cluster.get() {
             parts.headers.insert(CLUSTER, cluster.clone());
         }
+        if let Some(header) = self.authorization.header() {
+            parts.headers.insert(http::header::AUTHORIZATION, header);
+        }
         let body_ended = body.is_end_stream();
         match self.requests.send_request(Request::from_parts(parts, ()), body_ended) {
             Ok((answer, stream)) => {
@@ -243,6 +246,7 @@ mod tests {
             h2::client::Builder::new().handshake::<_, Bytes>(CountsWrites(near, Arc::clone(&writes))).await.unwrap();
         tokio::spawn(driven);
         let mut connection = Connection {
+            authorization: Default::default(),
             requests,
             origin: "http://node".parse().unwrap(),
             cluster: ClusterName::default(),

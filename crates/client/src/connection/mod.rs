@@ -22,7 +22,7 @@ use h2::{Ping, PingPong};
 use http::{HeaderValue, Uri};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::ClientConfig;
+use crate::{Authorization, ClientConfig};
 use socket::Socket;
 
 /// Flow-control windows: bytes that a node may send before a caller has read them, for one answer and for the whole connection.
@@ -38,6 +38,7 @@ pub(crate) struct Connection {
     /// The scheme and authority of every request: `http://host:port`.
     origin: Uri,
     cluster: ClusterName,
+    authorization: Authorization,
     ended: Arc<AtomicBool>,
 }
 
@@ -92,7 +93,13 @@ impl Connection {
             silent: Arc::clone(silent),
         };
         tokio::spawn(drive(connection, pings, keepalive, Arc::clone(&ended), address.to_owned()));
-        Ok(Connection { requests, origin, cluster: Arc::clone(cluster), ended })
+        Ok(Connection {
+            requests,
+            origin,
+            cluster: Arc::clone(cluster),
+            authorization: config.authorization.clone(),
+            ended,
+        })
     }
 
     /// Returns the scheme and authority for requests on this connection.

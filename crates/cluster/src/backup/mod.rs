@@ -101,7 +101,7 @@ fn is_problem(failure: &Failure) -> bool {
 }
 
 async fn note(shard: &Shard, archive_id: u64, note: Option<Note>) -> Result<(), Failure> {
-    let command = Command { kind: Some(Kind::NoteArchive(NoteArchive { archive_id, note })) };
+    let command = Command::own(Kind::NoteArchive(NoteArchive { archive_id, note }));
     shard.execute(command, Instant::now() + REQUEST_BOUND).await.map(drop)
 }
 

@@ -1,6 +1,7 @@
 //! Turns the commands in a log into the changes that a follower has asked for.
 
 use bytes::Bytes;
+use cirrus_encryption::Keys;
 use cirrus_engine::{effect, restoring};
 use cirrus_evaluator::databases::database_message;
 use cirrus_proto::Failure;
@@ -61,7 +62,12 @@ impl Filter {
     }
 
     /// Returns the part of a command that passes; `None` if nothing does.
-    pub(super) fn change(&self, command: &LoggedCommand<'_>, cursor: &LogCursor) -> Result<Option<Change>, Failure> {
+    pub(super) fn change(
+        &self,
+        command: &LoggedCommand<'_>,
+        cursor: &LogCursor,
+        ring: &Keys,
+    ) -> Result<Option<Change>, Failure> {
         let (record, mut keys, mut databases) = (command.record, Vec::new(), Vec::new());
         let passes_as_restore = self.with_restores && record.cause() == Cause::Restore;
         if !passes_as_restore && !self.passes_procedure(record) {
@@ -69,8 +75,8 @@ impl Filter {
         }
         for effect in command.effects {
             match effect.table() {
-                Table::Data => keys.extend(self.key(effect, cursor)?),
-                Table::Sql if self.has_databases => databases.extend(self.database(effect, cursor)?),
+                Table::Data => keys.extend(self.key(effect, cursor, ring)?),
+                Table::Sql if self.has_databases => databases.extend(self.database(effect, cursor, ring)?),
                 _ => {}
             }
         }
@@ -92,14 +98,14 @@ impl Filter {
         }))
     }
 
-    fn key(&self, effect: &Effect, cursor: &LogCursor) -> Result<Option<ChangedKey>, Failure> {
+    fn key(&self, effect: &Effect, cursor: &LogCursor, ring: &Keys) -> Result<Option<ChangedKey>, Failure> {
         let key = &effect.key;
         let passes = key.starts_with(&self.prefix) && (self.user.is_empty() || routing_key(key) == self.user);
         // Deleting the leftovers of a split changes nothing.
         if !passes || !cursor.follows(SlotRange::of_key(key)) {
             return Ok(None);
         }
-        let pair = restoring::value_of(effect)?.map(|value| pair_of(key.clone(), value));
+        let pair = restoring::value_of(&*ring.open_effect(effect)?)?.map(|value| pair_of(key.clone(), value));
         let removed = pair.is_none();
         Ok(Some(ChangedKey {
             pair: pair.or_else(|| Some(KeyValuePair { key: key.clone(), ..Default::default() })),
@@ -108,13 +114,15 @@ impl Filter {
     }
 
     /// Every change to a database's pages also changes its entry.
-    fn database(&self, effect: &Effect, cursor: &LogCursor) -> Result<Option<ChangedDatabase>, Failure> {
+    fn database(&self, effect: &Effect, cursor: &LogCursor, ring: &Keys) -> Result<Option<ChangedDatabase>, Failure> {
         let passes =
             |user: &Bytes| (self.user.is_empty() || *user == self.user) && cursor.follows(SlotRange::of_user(user));
         let Some(id) = cirrus_sql::database_of_entry(&effect.key).filter(|id| passes(&id.user)) else {
             return Ok(None);
         };
-        let entry = effect::value_after(effect).map(|stored| cirrus_sql::decode_entry(stored)).transpose()?;
+        let entry = effect::value_after(&*ring.open_effect(effect)?)
+            .map(|stored| cirrus_sql::decode_entry(stored))
+            .transpose()?;
         // An import or a removal in several steps counts once, when it is complete.
         let counts = entry.as_ref().is_none_or(cirrus_sql::is_live);
         Ok(counts.then(|| ChangedDatabase { database: Some(database_message(&id)), removed: entry.is_none() }))

@@ -1,18 +1,18 @@
 //! A part of the data, rebuilt in memory from a copy of the state and the log after it.
 
-use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
 use cirrus_archive::Archive;
+use cirrus_encryption::Keys;
 use cirrus_engine::{MemoryView, effect};
+use cirrus_evaluator::owner_of;
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{Chunk, Effect, LogCursor, Table};
-use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Cause, Moment, SlotRange};
 use cirrus_proto::{Failure, Reason};
 
-/// Maximum size of what is rebuilt in memory at once. Each pair counts as a little more than its size.
+/// Maximum size of an excerpt, in bytes. Each pair counts as its own size plus `PAIR_BYTES`.
 const BYTES_MAX: usize = 256 << 20;
 const PAIR_BYTES: usize = 128;
 
@@ -31,19 +31,6 @@ struct Owner {
     slot: SlotRange,
     moment: Moment,
     data: MemoryView,
-}
-
-/// Returns the owner of a value, of a database's entry and, if `with_pages` is set, of a page.
-pub(super) fn owner_of(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'_, [u8]>> {
-    match table {
-        Table::Data => Some(routing_key(key).into()),
-        Table::Sql => {
-            let id = cirrus_sql::database_of_entry(key)
-                .or_else(|| cirrus_sql::database_of_page(key).filter(|_| with_pages))?;
-            Some(Vec::from(id.user).into())
-        }
-        _ => None,
-    }
 }
 
 /// Applies a copy of an effect, which keeps no large buffer alive. `bytes` counts what is held.
@@ -120,6 +107,7 @@ impl Excerpt {
         effects: &[Effect],
         command: Option<&LoggedCommand<'_>>,
         cursor: &LogCursor,
+        keys: &Keys,
     ) -> Result<(), Failure> {
         let record = command.map(|command| command.record).filter(|record| record.cause() == Cause::Restore);
         self.published.extend(
@@ -135,7 +123,7 @@ impl Excerpt {
                 && cursor.follows(owner.slot)
                 && command.is_none_or(|command| owner.moment.includes(command))
             {
-                keep(&mut owner.data, effect, &mut self.bytes, BYTES_MAX)?;
+                keep(&mut owner.data, &*keys.open_effect(effect)?, &mut self.bytes, BYTES_MAX)?;
             }
         }
         Ok(())

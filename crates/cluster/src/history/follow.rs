@@ -234,7 +234,7 @@ impl Follower {
                     cursor.enter(entry, command.address.number);
                     break 'entries;
                 }
-                let change = self.filter.change(&command, &cursor)?;
+                let change = self.filter.change(&command, &cursor, self.node.evaluators.rights().keys())?;
                 bytes += change.as_ref().map_or(0, Change::encoded_len);
                 changes.extend(change);
             }

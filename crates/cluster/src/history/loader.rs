@@ -25,7 +25,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Sends effects in order. Request ids keep a late copy of a command from undoing a later one.
 pub(super) struct Loader<'n> {
-    node: &'n ClusterNode,
+    pub(super) node: &'n ClusterNode,
     restore_token: u64,
     /// No shard splits during a restore.
     pub(super) map: Arc<ShardMap>,
@@ -83,7 +83,7 @@ impl<'n> Loader<'n> {
 
     async fn execute(&self, shard_id: u32, load: Load) -> Result<Executed, Failure> {
         let load = Load { restore_token: self.restore_token, slots: self.map.slots_of(shard_id), ..load };
-        let (command, gives_up) = (Command { kind: Some(Kind::Load(load)) }, Instant::now() + RETRIES_BOUND);
+        let (command, gives_up) = (Command::own(Kind::Load(load)), Instant::now() + RETRIES_BOUND);
         loop {
             match self.node.command_with_index(shard_id, command.clone(), Instant::now() + REQUEST_BOUND, true).await {
                 Ok(executed) => return Ok(executed.value),

@@ -23,6 +23,7 @@ mod users;
 mod wanted;
 
 pub use self::follow::Follower;
+pub use self::position::fuzz_position;
 pub use self::restore::RestoreProgress;
 
 /// Returns a random number that names one attempt to restore something. 0 names none.

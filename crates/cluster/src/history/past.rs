@@ -1,7 +1,7 @@
 //! Fills excerpts, from a backup for the past and from the shards' leaders for the present, and answers reads of the past.
 
 use cirrus_archive::base_of;
-use cirrus_engine::{View as _, check_key, effect, named_database, restoring};
+use cirrus_engine::{View as _, check_key, named_database};
 use cirrus_evaluator::databases::{database_id, results, statements};
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::history_request::Kind;
@@ -16,6 +16,7 @@ use cirrus_sql::{Databases, Request};
 use super::changes::pair_of;
 use super::excerpt::Excerpt;
 use super::log_reader::LogReader;
+use super::wanted::live_value;
 use crate::node::ClusterNode;
 
 /// A caller's clock may be this far ahead.
@@ -34,11 +35,7 @@ impl ClusterNode {
         let mut excerpt =
             Excerpt::of_one(routing_key(&key), SlotRange::of_key(&key), moment, (Table::Data, vec![key.to_vec()]));
         self.read_past(&mut excerpt).await?;
-        let Some(stored) = excerpt.data(routing_key(&key))?.get(Table::Data, &key)? else {
-            return Ok(HistoryGetResponse::default());
-        };
-        let value = restoring::value_of(&effect::put(Table::Data, key.clone(), stored))?;
-        let live = value.filter(|value| value.expires_at_ms == 0 || value.expires_at_ms > moment.at_ms);
+        let live = live_value(excerpt.data(routing_key(&key))?.get(Table::Data, &key)?.as_ref(), moment.at_ms)?;
         Ok(HistoryGetResponse { pair: live.map(|value| pair_of(key, value)) })
     }
 
@@ -86,7 +83,7 @@ impl ClusterNode {
             for chunk in &base.chunks {
                 let pairs = if excerpt.may_need(chunk) { archive.read_chunk(&base, chunk).await? } else { continue };
                 for pairs in pairs.chunks(PAIRS_IN_A_TURN) {
-                    excerpt.apply(pairs, None, &start)?;
+                    excerpt.apply(pairs, None, &start, self.evaluators.rights().keys())?;
                     tokio::task::yield_now().await;
                 }
             }
@@ -113,7 +110,7 @@ impl ClusterNode {
                     ));
                 }
                 let page = answer.page.unwrap_or_default();
-                excerpt.apply(&page.pairs, None, &start)?;
+                excerpt.apply(&page.pairs, None, &start, self.evaluators.rights().keys())?;
                 next_key = page.next_key;
             }
         }
@@ -155,7 +152,7 @@ impl ClusterNode {
                         if excerpt.ends_before(&command) {
                             break 'shard;
                         }
-                        excerpt.apply(command.effects, Some(&command), &cursor)?;
+                        excerpt.apply(command.effects, Some(&command), &cursor, self.evaluators.rights().keys())?;
                     }
                     cursors.extend(cursor.pass(entry));
                 }

@@ -58,6 +58,13 @@ pub(super) fn check_cursor(cursor: &LogCursor) -> Result<(), Failure> {
     }
 }
 
+/// A fuzz target (crates/fuzz).
+#[doc(hidden)]
+pub fn fuzz_position(bytes: &[u8]) {
+    let branch = FollowPosition::decode(bytes).unwrap_or_default().branch;
+    drop(decode(&BASE64_URL_SAFE_NO_PAD.encode(bytes), &branch, SlotRange::ALL));
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

@@ -1,5 +1,6 @@
 //! Asks replicas about their logs and states, and answers such requests.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -11,8 +12,8 @@ use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{
-    Blank, ExecuteRequest, HistoryAnswer, HistoryRequest, LogCursor, LogSegment, ReadState, StatePage, Table,
-    execute_request, execute_response,
+    Blank, ExecuteRequest, HistoryAnswer, HistoryRequest, LogCursor, LogSegment, ReadState, SecurityRecord, StatePage,
+    Table, execute_request, execute_response,
 };
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason, feature_level};
@@ -20,7 +21,6 @@ use cirrus_replication::Shard;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::excerpt::owner_of;
 use super::position::check_cursor;
 use crate::node::ClusterNode;
 use crate::routing::Route;
@@ -244,6 +244,14 @@ impl ClusterNode {
     }
 }
 
+/// Returns the user of an entry in a shard's state, including those of the expiry index.
+pub(crate) fn user_of_entry(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'_, [u8]>> {
+    match table {
+        Table::Expiry => cirrus_engine::restoring::user_of_expiry(key).map(Cow::Borrowed),
+        _ => cirrus_evaluator::owner_of(table, key, with_pages),
+    }
+}
+
 /// Reads one page from a snapshot of a replica's state. Also returns the number of bytes that were looked at.
 pub(crate) async fn read_page(shard: Arc<Shard>, request: ReadState) -> Result<(StatePage, usize), Failure> {
     let pinned = shard.state().pin();
@@ -258,7 +266,8 @@ pub(crate) async fn read_page(shard: Arc<Shard>, request: ReadState) -> Result<(
                 return ControlFlow::Break(());
             }
             bytes += key.len() + value.len() + PAIR_BYTES;
-            match (!users.is_empty()).then(|| owner_of(table, key, request.with_pages)) {
+            match (!users.is_empty()).then(|| user_of_entry(table, key, request.with_pages)) {
+                _ if SecurityRecord::is_secret(table, key) => {}
                 // Whatever has no owner comes after everything that has one.
                 Some(None) if table == Table::Sql => return ControlFlow::Break(()),
                 Some(owner) if !owner.as_ref().is_some_and(|owner| users.contains(&owner[..])) => {}

@@ -10,7 +10,10 @@ use cirrus_archive::{ArchivedLog, base_of};
 use cirrus_engine::{MemoryView, ShardHead, effect, schedules, sessions};
 use cirrus_evaluator::catalog::{self, CATALOG_SHARD, is_definition};
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Effect, LogCursor, ReadState, ShardBackup, Table, history_request};
+use cirrus_proto::internal::v1::effect::Change;
+use cirrus_proto::internal::v1::{
+    Command, Effect, LogCursor, ReadState, SecurityRecord, ShardBackup, StoredAccess, Table, history_request,
+};
 use cirrus_proto::v1::{Origin, RestoreRequest, SlotRange};
 use cirrus_proto::{Failure, Reason, time_with_ms};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -23,6 +26,7 @@ use super::replicas::REQUEST_BOUND;
 use super::restore_plan::RestorePlan;
 use crate::node::ClusterNode;
 
+const FEATURE_LEVEL_WAIT: Duration = Duration::from_secs(3);
 const SHARDS_AT_ONCE: usize = 4;
 /// For the sessions of one shard. It is far above their usual size, since a backup that exceeds it cannot be restored.
 const COLLECTED_BYTES_MAX: usize = 2 << 30;
@@ -57,7 +61,13 @@ impl ClusterNode {
                 "the cluster does not expect this restore; another one may have replaced it",
             )),
             _ if token == 0 => Ok(()),
-            Some(Kind::Load(_) | Kind::RegisterNode(_) | Kind::ChangeLayout(_) | Kind::RequireCatalog(_)) => Ok(()),
+            Some(
+                Kind::Load(_)
+                | Kind::RegisterNode(_)
+                | Kind::ChangeLayout(_)
+                | Kind::ReplaceRecord(_)
+                | Kind::RequireCatalog(_),
+            ) => Ok(()),
             _ => Err(Failure::new(Reason::NotReady, "the cluster is being restored").retry_after(CLOSED_RETRY_DELAY)),
         }
     }
@@ -72,7 +82,14 @@ impl ClusterNode {
         progress: &RestoreProgress,
         cancelled: impl Future<Output = ()>,
     ) -> Result<Origin, Failure> {
+        // A new cluster reaches its feature level a moment after it is ready.
+        let until = Instant::now() + FEATURE_LEVEL_WAIT;
+        while self.check_has_history().is_err() && Instant::now() < until {
+            tokio::time::sleep(FEATURE_LEVEL_WAIT / 100).await;
+        }
         self.check_has_history()?;
+        // Without this, the cluster would be closed, and could neither be filled nor opened again.
+        self.evaluators.rights().keys().ring()?;
         let plan = RestorePlan::new(&request).await?;
         let token = self.close_for_restore().await?;
         let loaded = tokio::select! {
@@ -204,13 +221,18 @@ impl ClusterNode {
             catalog
                 .table(Table::Catalog)
                 .iter()
+                .filter(|(key, _)| is_definition(key))
                 .map(|(key, stored)| effect::put(Table::Catalog, key.clone(), stored.clone())),
         );
         for effect in effects {
             loader.push(CATALOG_SHARD, effect).await?;
         }
         let catalog_index = loader.send(CATALOG_SHARD, 0).await?;
-        self.fence(catalog_index, Instant::now() + REQUEST_BOUND).await
+        self.fence(catalog_index, Instant::now() + REQUEST_BOUND).await?;
+        match catalog::record::<StoredAccess>(catalog)?.0 {
+            access if access.version == 0 => Ok(()),
+            access => self.restore_access(&access, Instant::now() + REQUEST_BOUND).await,
+        }
     }
 
     /// Loads a shard of the backup, and the shards that were split off it afterwards.
@@ -278,6 +300,12 @@ fn with_remedy(failure: Failure) -> Failure {
     Failure { message: format!("{}{remedy}", failure.message), ..failure }
 }
 
+fn with_key_ring(failure: Failure) -> Failure {
+    let text =
+        format!("{}. An encrypted backup needs a cluster that was created with its latest key ring", failure.message);
+    Failure::new(Reason::ChangeRefused, text)
+}
+
 impl Collected {
     async fn take(&mut self, effects: &[Effect], loader: &mut Loader<'_>) -> Result<(), Failure> {
         for effect in effects {
@@ -285,7 +313,7 @@ impl Collected {
                 Table::Data => (Some(SlotRange::of_key(&effect.key)), false),
                 Table::Sql => (cirrus_sql::slot_of_key(&effect.key), false),
                 Table::Sessions => (None, true),
-                Table::Catalog => (None, is_definition(&effect.key)),
+                Table::Catalog => (None, is_definition(&effect.key) || effect.key == SecurityRecord::Access.key()),
                 Table::Meta => (None, schedules::name_of_progress(&effect.key).is_some()),
                 // The new shards build their own index.
                 Table::Expiry => (None, false),
@@ -296,9 +324,17 @@ impl Collected {
                     ));
                 }
             };
+            let keys = loader.node.evaluators.rights().keys();
+            let opened = keys.open_effect(effect).map_err(with_key_ring)?;
+            // Nothing says whose a plain reply is, so no erasure would reach it. Its request id still prevents a repetition.
+            let is_unerasable = keys.encrypts()
+                && effect.table() == Table::Sessions
+                && sessions::is_reply_key(&effect.key)
+                && matches!(&effect.change, Some(Change::Put(stored)) if !cirrus_encryption::is_sealed(stored));
             if let Some(slot) = slot.filter(|slot| self.cursor.follows(*slot)) {
-                loader.push(loader.map.find(slot.first).0, effect.clone()).await?;
-            } else if is_kept {
+                loader.push(loader.map.find(slot.first).0, opened.into_owned()).await?;
+            } else if is_kept && !is_unerasable {
+                // A reply stays sealed, since only its seal says whose it is.
                 keep(&mut self.data, effect, &mut self.bytes, COLLECTED_BYTES_MAX)?;
             }
             self.note_head(effect)?;

@@ -52,7 +52,7 @@ impl ClusterNode {
         finished: mpsc::Sender<RestoreUsersResponse>,
     ) -> Result<(), Failure> {
         self.check_has_history()?;
-        let mut groups = self.checked_groups(&request.users)?;
+        let (mut groups, key_ring) = (self.checked_groups(&request.users)?, self.evaluators.rights().keys().ring()?);
         while let Some(mut users) = groups.pop() {
             let (sources, mut present) = match self.read_users(&users, request.dry_run).await {
                 Err(failure) if failure.reason == Reason::ResultTooLarge && users.len() > 1 => {
@@ -70,9 +70,10 @@ impl ClusterNode {
                 }
                 let wanted = Wanted::new(name.clone(), data.clone(), *name == user.user || request.replace)?;
                 wanted.check_may_replace(present.excerpt.data(name)?, self.now_ms())?;
+                let erasures = key_ring.as_ref().map_or(0, |ring| ring.generation(ring.leaf(name)));
                 let difference = match request.dry_run {
                     true => self.describe_restore(wanted, &present).await?,
-                    false => self.restore_user(&wanted, &mut present).await?,
+                    false => self.restore_user(&wanted, erasures, &mut present).await?,
                 };
                 finished
                     .send(RestoreUsersResponse { finished: Some(difference) })
@@ -139,12 +140,17 @@ impl ClusterNode {
         comparing.await.map_err(Failure::internal)?
     }
 
-    async fn restore_user(&self, wanted: &Wanted, present: &mut Present) -> Result<UserDifference, Failure> {
+    async fn restore_user(
+        &self,
+        wanted: &Wanted,
+        erasures: u32,
+        present: &mut Present,
+    ) -> Result<UserDifference, Failure> {
         let (difference, _) = wanted.compare(present.excerpt.data(&wanted.user)?, self.now_ms())?;
         let (mut tokens, mut staged, mut gives_up) = (vec![new_token()], BTreeSet::new(), None);
         let mut may_have_happened = false;
         loop {
-            let Err(failure) = self.attempt_restore(wanted, present, &tokens, &mut staged).await else {
+            let Err(failure) = self.attempt_restore(wanted, erasures, present, &tokens, &mut staged).await else {
                 return Ok(difference);
             };
             may_have_happened |= failure.reason == Reason::OutcomeUnknown;
@@ -178,6 +184,7 @@ impl ClusterNode {
     async fn attempt_restore(
         &self,
         wanted: &Wanted,
+        erasures: u32,
         present: &mut Present,
         tokens: &[u64],
         staged: &mut BTreeSet<DatabaseId>,
@@ -185,7 +192,7 @@ impl ClusterNode {
         let (user, token) = (&wanted.user, tokens[0]);
         let take = |step| async move {
             let command =
-                Command { kind: Some(Kind::RestoreUser(RestoreUser { user: user.clone(), token, step: Some(step) })) };
+                Command::own(Kind::RestoreUser(RestoreUser { user: user.clone(), token, step: Some(step), erasures }));
             self.command(self.shard_of_user(user)?, command, Instant::now() + REQUEST_BOUND, true).await.map(drop)
         };
         for id in wanted.missing_databases(present.excerpt.data(user)?)? {

@@ -49,7 +49,8 @@ fn renamed(key: &Bytes, user: &[u8]) -> Bytes {
     [&key[..start], user, &key[start + tag.len()..]].concat().into()
 }
 
-fn live_value(stored: Option<&Bytes>, now_ms: u64) -> Result<Option<Value>, Failure> {
+/// Decodes a stored value, unless it had expired at that time.
+pub(super) fn live_value(stored: Option<&Bytes>, now_ms: u64) -> Result<Option<Value>, Failure> {
     let Some(stored) = stored else { return Ok(None) };
     let value = restoring::value_of(&effect::put(Table::Data, Bytes::new(), stored.clone()))?;
     Ok(value.filter(|value| value.expires_at_ms == 0 || value.expires_at_ms > now_ms))

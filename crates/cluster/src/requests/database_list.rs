@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Query, SqlListPosition, SqlListRange, SqlShardList, query, query_result};
+use cirrus_proto::internal::v1::{Caller, Query, SqlListPosition, SqlListRange, SqlShardList, query, query_result};
 use cirrus_proto::v1::{SlotRange, SqlListRequest, SqlListResponse};
 use prost::Message as _;
 use tokio::time::Instant;
@@ -21,6 +21,7 @@ impl ClusterNode {
     /// INVALID_FIELD for an invalid page token, and those of [`ClusterNode::query`].
     pub async fn list_databases(
         &self,
+        caller: Option<&Caller>,
         mut request: SqlListRequest,
         deadline: Instant,
     ) -> Result<SqlListResponse, Failure> {
@@ -43,7 +44,11 @@ impl ClusterNode {
             let (slots, count_max) =
                 (Some(SlotRange { last: last.min(range.last), ..range }), (wanted - databases.len()) as u32);
             let list = SqlShardList { request: Some(request.clone()), after: after.clone(), count_max, slots };
-            let query = Query { kind: Some(query::Kind::SqlList(list)), consistency: request.consistency };
+            let query = Query {
+                kind: Some(query::Kind::SqlList(list)),
+                consistency: request.consistency,
+                caller: caller.cloned(),
+            };
             match self.query(shard_id, &query, deadline, true).await.map(|routed| routed.value.kind) {
                 Ok(Some(query_result::Kind::SqlList(page))) => {
                     databases.extend(page.databases);

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use cirrus_evaluator::databases::database_id;
 use cirrus_evaluator::{await_consistency, check_user};
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{self as pb, Command, reply};
+use cirrus_proto::internal::v1::{self as pb, Caller, Command, reply};
 use cirrus_proto::v1::{ReadConsistency, RequestId, SqlDatabase, SqlRemoveRequest};
 use cirrus_proto::{Advice, Failure, Reason, routing};
 use cirrus_replication::Shard;
@@ -43,6 +43,7 @@ impl ClusterNode {
     /// DATABASE_NOT_FOUND, and those of [`ClusterNode::command`].
     pub async fn remove_database(
         &self,
+        caller: &Caller,
         request: SqlRemoveRequest,
         deadline: Instant,
         may_forward: bool,
@@ -50,11 +51,12 @@ impl ClusterNode {
         let database = cirrus_engine::named_database(request.database.as_ref())?.clone();
         let shard_id = self.shard_of_user(&database.user)?;
         let first = Kind::SqlRemove(pb::SqlRemove { request: Some(request), unfinished_only: false, generation: 0 });
-        let (mut more, leader_address) = self.removal_step(shard_id, first, deadline, may_forward).await?;
+        let (mut more, leader_address) =
+            self.removal_step(shard_id, Command::of(caller, first), deadline, may_forward).await?;
         while more {
             let rest = SqlRemoveRequest { database: Some(database.clone()), request_id: None };
             let rest = Kind::SqlRemove(pb::SqlRemove { request: Some(rest), unfinished_only: true, generation: 0 });
-            more = self.removal_step(shard_id, rest, deadline, may_forward).await?.0;
+            more = self.removal_step(shard_id, Command::own(rest), deadline, may_forward).await?.0;
         }
         Ok(Routed { value: (), leader_address })
     }
@@ -62,11 +64,11 @@ impl ClusterNode {
     async fn removal_step(
         &self,
         shard_id: u32,
-        kind: Kind,
+        command: Command,
         deadline: Instant,
         may_forward: bool,
     ) -> Result<(bool, Option<String>), Failure> {
-        let routed = self.command(shard_id, Command { kind: Some(kind) }, deadline, may_forward).await?;
+        let routed = self.command(shard_id, command, deadline, may_forward).await?;
         match routed.value.kind {
             Some(reply::Kind::SqlRemove(removed)) => Ok((removed.more, routed.leader_address)),
             other => Err(unexpected(other)),
@@ -81,6 +83,7 @@ impl ClusterNode {
     /// DATABASE_INVALID, DATABASE_TOO_LARGE, DATABASE_EXISTS, DATABASE_BUSY, and those of [`ClusterNode::command`].
     pub async fn import_database(
         &self,
+        caller: &Caller,
         database: SqlDatabase,
         file: Vec<u8>,
         migration: u64,
@@ -101,16 +104,18 @@ impl ClusterNode {
         for part in import.parts(part_bytes).map(|part| ImportPart { migration, ..part }) {
             let (generation, is_first) = (part.token, part.first_page == 1);
             let mut request_id = next_id(self.now_ms());
-            let mut stored = self.import_part(shard_id, &database, part.clone(), request_id.clone(), deadline).await;
+            let mut stored =
+                self.import_part(shard_id, (caller, &database), part.clone(), request_id.clone(), deadline).await;
             if let Some(clock_ms) = stored.as_ref().err().and_then(Failure::refused_by_clock_ms) {
                 // The shard's clock is far ahead of this node's. The part had no effect, so send it again with the shard's time.
                 request_id = next_id(clock_ms);
-                stored = self.import_part(shard_id, &database, part.clone(), request_id.clone(), deadline).await;
+                stored =
+                    self.import_part(shard_id, (caller, &database), part.clone(), request_id.clone(), deadline).await;
             }
             if is_first && let Some(abandoned) = stored.as_ref().err().and_then(abandoned) {
                 tracing::warn!(dbname = database.dbname, "an import or a removal was not finished; starting again");
                 self.undo_import(shard_id, database.clone(), abandoned).await;
-                stored = self.import_part(shard_id, &database, part, request_id, deadline).await;
+                stored = self.import_part(shard_id, (caller, &database), part, request_id, deadline).await;
             }
             if let Err(failure) = stored {
                 // If the outcome is unknown, the import may have succeeded, so do not undo it.
@@ -126,7 +131,7 @@ impl ClusterNode {
     async fn import_part(
         &self,
         shard_id: u32,
-        database: &SqlDatabase,
+        (caller, database): (&Caller, &SqlDatabase),
         part: ImportPart,
         request_id: RequestId,
         deadline: Instant,
@@ -142,7 +147,7 @@ impl ClusterNode {
             schema_version: part.schema_version,
             migration: part.migration,
         };
-        let command = Command { kind: Some(Kind::SqlImport(import)) };
+        let command = Command::of(caller, Kind::SqlImport(import));
         let mut unknown = None;
         loop {
             match self.command(shard_id, command.clone(), deadline, true).await {
@@ -168,7 +173,7 @@ impl ClusterNode {
         loop {
             let request = SqlRemoveRequest { database: Some(database.clone()), request_id: None };
             let undo = Kind::SqlRemove(pb::SqlRemove { request: Some(request), unfinished_only: true, generation });
-            match self.removal_step(shard_id, undo, deadline, true).await {
+            match self.removal_step(shard_id, Command::own(undo), deadline, true).await {
                 Ok((true, _)) => {}
                 Ok((false, _)) => return,
                 Err(failure) => {

@@ -84,7 +84,7 @@ impl ClusterNode {
 
     async fn submit_change(&self, change: ChangeLayout, deadline: Instant, may_forward: bool) -> Result<(), Failure> {
         let events = change.events.clone();
-        self.command(CATALOG_SHARD, Command { kind: Some(Kind::ChangeLayout(change)) }, deadline, may_forward).await?;
+        self.command(CATALOG_SHARD, Command::own(Kind::ChangeLayout(change)), deadline, may_forward).await?;
         events.iter().for_each(|event| tracing::info!("{event}"));
         Ok(())
     }

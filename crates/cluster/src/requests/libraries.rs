@@ -157,13 +157,13 @@ impl ClusterNode {
         kind: query::Kind,
         deadline: Instant,
     ) -> Result<Option<query_result::Kind>, Failure> {
-        let query = Query { kind: Some(kind), consistency: ReadConsistency::Linearizable.into() };
+        let query = Query { kind: Some(kind), consistency: ReadConsistency::Linearizable.into(), caller: None };
         Ok(self.query(CATALOG_SHARD, &query, deadline, true).await?.value.kind)
     }
 
     /// Commits a change in the catalog, whose leader may be another node.
     pub(crate) async fn change_catalog(&self, kind: Kind, deadline: Instant) -> Result<Executed, Failure> {
-        let command = Command { kind: Some(kind) };
+        let command = Command::own(kind);
         cirrus_engine::validate(&command, &self.limits())?;
         Ok(self.command_with_index(CATALOG_SHARD, command, deadline, true).await?.value)
     }
@@ -181,11 +181,21 @@ impl ClusterNode {
     /// Makes every data shard require the catalog up to `catalog_index`. If the copy on the shard's leader is older, later calls wait until
     /// it has caught up.
     pub(crate) async fn fence(&self, catalog_index: u64, deadline: Instant) -> Result<(), Failure> {
+        self.fence_shards(catalog_index, false, deadline).await
+    }
+
+    /// Like [`ClusterNode::fence`]. With `security`, all later requests wait.
+    pub(crate) async fn fence_shards(
+        &self,
+        catalog_index: u64,
+        security: bool,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
         loop {
             let map = self.shard_map()?;
             let required = map.shards().map(|(shard_id, slots)| {
-                let kind = Some(Kind::RequireCatalog(RequireCatalog { catalog_index, slots: Some(slots) }));
-                self.command(shard_id, Command { kind }, deadline, true)
+                let kind = Some(Kind::RequireCatalog(RequireCatalog { catalog_index, slots: Some(slots), security }));
+                self.command(shard_id, Command { kind, caller: None }, deadline, true)
             });
             match futures::future::try_join_all(required).await {
                 // A shard that was split off earlier has not inherited the index.

@@ -43,9 +43,9 @@ impl ClusterNode {
     ) -> Result<ScheduleProcedureResponse, Failure> {
         // The keys must stay together in the splits that are already planned.
         let planned = self.layout().shard_map(self.member_of()?.first_shard_count, usize::MAX)?;
-        shard_of_command(&Command { kind: Some(Kind::Call(schedules::call(&request))) }, &planned).map_err(
-            |failure| Failure { message: format!("after the planned splits, {}", failure.message), ..failure },
-        )?;
+        shard_of_command(&Command::own(Kind::Call(schedules::call(&request))), &planned).map_err(|failure| {
+            Failure { message: format!("after the planned splits, {}", failure.message), ..failure }
+        })?;
         match self.change_catalog(Kind::ScheduleProcedure(request), deadline).await?.reply.kind {
             Some(reply::Kind::ScheduleProcedure(response)) => Ok(response),
             other => Err(unexpected(other)),
@@ -89,7 +89,7 @@ impl ClusterNode {
         };
         let shard_id = self.shard_of(&schedule.key)?;
         let turn = RunSchedule { name, catalog_index, forget: true, slots: Some(SlotRange::of_key(&schedule.key)) };
-        let command = Command { kind: Some(Kind::RunSchedule(turn)) };
+        let command = Command::own(Kind::RunSchedule(turn));
         loop {
             match self.command(shard_id, command.clone(), deadline, true).await {
                 Ok(routed) => match routed.value.kind {
@@ -178,6 +178,7 @@ impl ClusterNode {
         let query = Query {
             kind: Some(query::Kind::ScheduleProgress(query)),
             consistency: ReadConsistency::Linearizable.into(),
+            caller: None,
         };
         match self.query(shard_id, &query, deadline, true).await?.value.kind {
             Some(query_result::Kind::ScheduleProgress(result)) => Ok(result),

@@ -99,7 +99,7 @@ impl ClusterNode {
         let mut status = SqlSchemaStatusResponse { current_version, ..Default::default() };
         let mut page_token = Bytes::new();
         loop {
-            let page = self.list_databases(of_dbname(&dbname, page_token), deadline).await?;
+            let page = self.list_databases(None, of_dbname(&dbname, page_token), deadline).await?;
             for info in page.databases {
                 *versions.entry(info.schema_version).or_default() += 1;
                 if info.upgrade_failure.is_some() {
@@ -141,7 +141,7 @@ impl ClusterNode {
         let mut made = MigrationProgress::default();
         let mut page_token = Bytes::new();
         loop {
-            let page = self.list_databases(of_dbname(dbname, page_token), bound()).await?;
+            let page = self.list_databases(None, of_dbname(dbname, page_token), bound()).await?;
             for SqlDatabaseInfo { database, schema_version, .. } in page.databases {
                 made.examined += 1;
                 let Some(database) = database.filter(|_| schema_version < current_version) else { continue };
@@ -174,7 +174,7 @@ impl ClusterNode {
     async fn upgrade_database(&self, database: SqlDatabase, deadline: Instant) -> Result<bool, Failure> {
         let shard_id = self.shard_of_user(&database.user)?;
         let upgrade = Kind::SqlUpgrade(pb::SqlUpgrade { database: Some(database) });
-        let routed = self.command(shard_id, Command { kind: Some(upgrade) }, deadline, true).await?;
+        let routed = self.command(shard_id, Command::own(upgrade), deadline, true).await?;
         match routed.value.kind {
             Some(reply::Kind::SqlUpgrade(outcome)) => Ok(outcome.upgraded),
             Some(reply::Kind::Failure(failure)) => {

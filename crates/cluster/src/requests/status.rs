@@ -116,6 +116,8 @@ impl ClusterNode {
                 disk_full_in_seconds: trends.disk_full_in_seconds().unwrap_or(0),
                 shared_settings: self.config.shared_settings.iter().map(in_force).collect(),
                 not_ready: status.not_ready.clone(),
+                security_problem: self.security_problem(),
+                accepts_plain_despite_tls: self.config.security.tls.is_some() && !self.config.security.needs_tls,
                 backup_problems: self.backup_problems(),
                 foreign_node: self.replication.foreigner().unwrap_or_default(),
                 new_replica_problem: self.new_replica_failures.lock().recent().unwrap_or_default(),

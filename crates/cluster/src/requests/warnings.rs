@@ -37,6 +37,17 @@ pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<St
             format!("node {} cannot write backups: {problem}. See `cirrus backup status`", node.node_id)
         }));
     }
+    for (node_id, details) in status.nodes.iter().filter_map(|node| Some((node.node_id, node.details.as_ref()?))) {
+        if !details.security_problem.is_empty() {
+            warnings.push(format!(
+                "node {node_id}: {}. See `cirrus cert status` and `cirrus key status`",
+                details.security_problem
+            ));
+        }
+        if details.accepts_plain_despite_tls {
+            warnings.push(format!("node {node_id} still lets anybody in without TLS: restart it without --insecure"));
+        }
+    }
     if layout.restore_token() != 0 {
         warnings.push(
             "the cluster is being restored, and refuses requests. If no `cirrus restore` is running, repeat it"

@@ -85,6 +85,15 @@ async fn attempt(node: &Arc<ClusterNode>) -> Result<(), Failure> {
         async move { (address.as_str(), node.forwarder.greet(address, request, GREET_BOUND).await) }
     });
     let answers = futures::future::join_all(asked).await;
+    let encrypts = config.security.encryption.is_some();
+    if let Some((address, _)) =
+        answers.iter().find(|(_, answer)| answer.as_ref().is_ok_and(|answer| answer.encrypts != encrypts))
+    {
+        let text = format!(
+            "only one of this node and the node at {address} has the section [encryption]: all nodes need it, or none"
+        );
+        return Err(Failure::new(Reason::NodeConflict, text));
+    }
     let clusters: BTreeSet<&str> = answers.iter().filter_map(|(_, answer)| cluster_of(answer.as_ref().ok()?)).collect();
     match (clusters.first(), clusters.len()) {
         (None, _) => found_with(node, &answers).await,
@@ -115,16 +124,19 @@ async fn found_with(
 ) -> Result<(), Failure> {
     let (own, expected) = (node.replication.node(), node.config.expected_nodes);
     let silent: Vec<&str> = answers.iter().filter(|(_, answer)| answer.is_err()).map(|(address, _)| *address).collect();
+    let about_tls =
+        answers.iter().find_map(|(_, answer)| answer.as_ref().err().filter(|failure| failure.message.contains("TLS")));
+    let hint = about_tls.map(|failure| format!(": {}", failure.message)).unwrap_or_default();
     let waits = |why: String| Err(Failure::new(Reason::NotReady, why));
     if expected == 0 {
         return waits(format!(
-            "none of the nodes that --join names belongs to a cluster ({} do not answer)",
+            "none of the nodes that --join names belongs to a cluster ({} do not answer){hint}",
             silent.len()
         ));
     }
     if !silent.is_empty() {
         return waits(format!(
-            "waits for {expected} nodes to create a cluster with; no answer from {}",
+            "waits for {expected} nodes to create a cluster with; no answer from {}{hint}",
             silent.join(", ")
         ));
     }

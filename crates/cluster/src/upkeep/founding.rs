@@ -49,7 +49,7 @@ pub(crate) async fn found(
     feature_level: u32,
 ) -> Result<(), Failure> {
     let founding = Founding {
-        cluster_id: format!("{:032x}", rand::random::<u128>()),
+        cluster_id: node.certified_cluster_id()?.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>())),
         shard_count: node.config.shard_count,
         nodes: nodes.into_iter().map(Into::into).collect(),
         closed,
@@ -167,7 +167,7 @@ async fn create(catalog: &Shard, founding: &Founding) -> Result<(), Failure> {
         return Ok(());
     }
     let command = Kind::CreateCluster(CreateCluster { founding: Some(founding.clone()) });
-    catalog.execute(Command { kind: Some(command) }, Instant::now() + COMMAND_BOUND).await?;
+    catalog.execute(Command::own(command), Instant::now() + COMMAND_BOUND).await?;
     tracing::info!(cluster = founding.cluster_id, shards = founding.shard_count, "the cluster exists");
     Ok(())
 }

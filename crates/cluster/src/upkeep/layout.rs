@@ -1,4 +1,4 @@
-//! Follows the layout and the feature level in this node's replica of the catalog, and puts them into force.
+//! Follows the layout, the rights and the feature level in this node's replica of the catalog, and puts them into force.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -68,6 +68,8 @@ pub(crate) async fn learn(node: &ClusterNode) -> Result<(), Failure> {
             break (before, layout);
         }
     };
+    node.evaluators.rights().refresh(0, Duration::ZERO)?;
+    let member_ids = catalog::nodes(&catalog.view())?.into_keys().collect();
     let level = catalog::cluster(&catalog.view())?.map_or(0, |cluster| cluster.feature_level);
     if level > node.replication.feature_level() {
         raise_feature_level(node, level).await?;
@@ -78,6 +80,7 @@ pub(crate) async fn learn(node: &ClusterNode) -> Result<(), Failure> {
     let mut known = node.layout.write();
     // A replica of the catalog that is filled again passes through earlier layouts.
     if read_at > known.read_at {
+        *node.security.member_ids.write() = member_ids;
         node.restore_token.store(layout.restore_token(), Ordering::Relaxed);
         node.limits.set(layout.limits(node.config.limits));
         node.replication.set_transfer_rate(layout.setting(&TRANSFER_MIB_PER_SECOND) << 20);

@@ -44,7 +44,7 @@ async fn sweep(shard: &Shard) -> Result<(), Failure> {
     }
     while is_due()? {
         let began = Instant::now();
-        shard.execute(Command { kind: Some(Kind::SweepLeftovers(Done {})) }, began + COMMAND_BOUND).await?;
+        shard.execute(Command::own(Kind::SweepLeftovers(Done {})), began + COMMAND_BOUND).await?;
         // Leave most of the time to the clients.
         tokio::time::sleep((3 * began.elapsed()).min(TICK)).await;
     }
@@ -63,7 +63,7 @@ async fn sweep_pages(node: &ClusterNode, shard: &Arc<Shard>) -> Result<(), Failu
         if trying.await.map_err(Failure::internal)??.removed == 0 {
             return Ok(());
         }
-        shard.execute(Command { kind: Some(Kind::SweepPages(Done {})) }, began + COMMAND_BOUND).await?;
+        shard.execute(Command::own(Kind::SweepPages(Done {})), began + COMMAND_BOUND).await?;
         tokio::time::sleep((3 * began.elapsed()).min(TICK)).await;
     }
     Ok(())

@@ -140,8 +140,9 @@ async fn take(shard: &Shard, step: Step, known: &KnownLayout, around: &Surroundi
     );
     if follows_layout && known.layout.version > 0 {
         // Record in the shard on which layout the step is based, for the check in `step_of`.
-        let require = Kind::RequireCatalog(RequireCatalog { catalog_index: known.read_at, slots: None });
-        shard.execute(Command { kind: Some(require) }, Instant::now() + CHANGE_BOUND).await?;
+        let require =
+            Kind::RequireCatalog(RequireCatalog { security: false, catalog_index: known.read_at, slots: None });
+        shard.execute(Command::own(require), Instant::now() + CHANGE_BOUND).await?;
     }
     match step {
         Step::AddLearner(id) => shard.add_learner(member(id)?, CHANGE_BOUND).await,
@@ -151,10 +152,9 @@ async fn take(shard: &Shard, step: Step, known: &KnownLayout, around: &Surroundi
         Step::RemoveLearner(id) => shard.remove_learner(id, CHANGE_BOUND).await,
         Step::RemoveIdleLearners => shard.remove_idle_learners(CHANGE_BOUND).await,
         Step::UpdateNode(id) => shard.update_node(member(id)?, CHANGE_BOUND).await,
-        Step::Split(split) => shard
-            .execute(Command { kind: Some(Kind::SplitShard(split)) }, Instant::now() + CHANGE_BOUND)
-            .await
-            .map(drop),
+        Step::Split(split) => {
+            shard.execute(Command::own(Kind::SplitShard(split)), Instant::now() + CHANGE_BOUND).await.map(drop)
+        }
         Step::HandOver(id) => shard.transfer_leader(id, HAND_OVER_BOUND).await,
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, GreetRequest, GreetResponse, JoinRequest, JoinResponse, RegisterNode};
+use cirrus_proto::v1::Cause;
 use cirrus_proto::{Failure, Reason, ShardMap};
 use cirrus_replication::Node;
 use tokio::time::Instant;
@@ -52,6 +53,7 @@ impl ClusterNode {
             expected_nodes: self.config.expected_nodes,
             found_node_ids: self.found_nodes.lock().clone(),
             linked_node_ids: self.replication.linked_nodes(),
+            encrypts: self.config.security.encryption.is_some(),
         })
     }
 
@@ -168,18 +170,8 @@ impl ClusterNode {
             ) => {
                 return Err(Failure::invalid_field("command", "is proposed by a shard's own leader only"));
             }
-            Some(
-                Kind::UploadLibrary(_)
-                | Kind::DeleteLibrary(_)
-                | Kind::ActivateLibrary(_)
-                | Kind::RollbackLibrary(_)
-                | Kind::SetLibraryLimits(_)
-                | Kind::ScheduleProcedure(_)
-                | Kind::DeleteSchedule(_)
-                | Kind::SqlPutSchema(_)
-                | Kind::SqlPutSphivedbSettings(_),
-            ) => true,
-            _ => false,
+            Some(Kind::ReplaceRecord(_)) => true,
+            _ => cirrus_engine::cause(command) == Cause::Definition,
         };
         match is_catalogs == (shard_id == CATALOG_SHARD) {
             true => Ok(()),
@@ -215,7 +207,7 @@ impl ClusterNode {
     pub(super) async fn register(&self, node: Node) -> Result<(), Failure> {
         let command = Kind::RegisterNode(RegisterNode { node: Some(node.into()) });
         let deadline = Instant::now() + COMMAND_BOUND;
-        self.command(CATALOG_SHARD, Command { kind: Some(command) }, deadline, true).await.map(drop)
+        self.command(CATALOG_SHARD, Command::own(command), deadline, true).await.map(drop)
     }
 
     /// Records that the node belongs to this cluster.

@@ -263,7 +263,7 @@ fn next(shard: &Shard, schedule: &Schedule) -> Result<(Next, u64), Failure> {
 
 async fn propose(shard: &Shard, turn: RunSchedule) -> Result<ScheduleTurn, Failure> {
     let kind = Kind::RunSchedule(turn);
-    let executed = shard.execute(Command { kind: Some(kind) }, Instant::now() + COMMAND_BOUND).await?;
+    let executed = shard.execute(Command::own(kind), Instant::now() + COMMAND_BOUND).await?;
     match executed.reply.kind {
         Some(reply::Kind::ScheduleTurn(turn)) => Ok(turn),
         _ => Err(Failure::internal("a turn of a schedule answered with something else")),

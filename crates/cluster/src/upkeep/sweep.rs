@@ -59,7 +59,7 @@ async fn sweep(shard: &Shard) -> Result<(), Failure> {
 }
 
 fn sweep_command(limit: u32) -> Command {
-    Command { kind: Some(Kind::SweepExpired(SweepExpired { limit })) }
+    Command::own(Kind::SweepExpired(SweepExpired { limit }))
 }
 
 /// Whether a sweep would remove anything. Evaluates a sweep of one item on the applied state, and discards its effects.

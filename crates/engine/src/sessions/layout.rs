@@ -32,6 +32,11 @@ pub(super) fn reply_key(client_id: &[u8], sequence: u64) -> Bytes {
     key.freeze()
 }
 
+/// Whether a key of the table holds a reply.
+pub fn is_reply_key(key: &[u8]) -> bool {
+    key.first() == Some(&REPLY)
+}
+
 pub(super) fn idle_key(minute: u64, client_id: &[u8]) -> Bytes {
     let mut key = BytesMut::with_capacity(9 + client_id.len());
     key.put_u8(IDLE);
@@ -51,7 +56,7 @@ pub(super) fn decode_idle_key(key: &[u8]) -> Result<(u64, &[u8]), Failure> {
 fn client_key(kind: u8, client_id: &[u8], more_bytes: usize) -> BytesMut {
     let mut key = BytesMut::with_capacity(2 + client_id.len() + more_bytes);
     key.put_u8(kind);
-    // This cast is safe: ids are at most 64 bytes long, which is checked before any look-up.
+    // This cast is safe: ids are at most 64 bytes long without the caller's hash, which is checked before any look-up.
     key.put_u8(client_id.len() as u8);
     key.put_slice(client_id);
     key

@@ -33,7 +33,7 @@ impl Shard {
     }
 
     pub fn run(&mut self, kind: Kind) -> Result<Reply, Failure> {
-        let command = Command { kind: Some(kind) };
+        let command = Command::own(kind);
         validate(&command, &self.limits)?;
         let mut head = ShardHead::load(&self.view)?;
         head.advance_to(Moment { now_ms: self.now_ms });

@@ -93,9 +93,9 @@ impl LogBook {
         })
     }
 
-    /// Returns the log for a `Caller`. Its lines have this shard id until [`CallerLines::serve`] changes it.
-    pub(crate) fn lines(self: &Arc<Self>, shard_id: u32) -> Arc<CallerLines> {
-        Arc::new(CallerLines { book: self.clone(), shard_id: AtomicU32::new(shard_id) })
+    /// Returns the log for a `CallRunner`. Its lines have this shard id until [`RunnerLines::serve`] changes it.
+    pub(crate) fn lines(self: &Arc<Self>, shard_id: u32) -> Arc<RunnerLines> {
+        Arc::new(RunnerLines { book: self.clone(), shard_id: AtomicU32::new(shard_id) })
     }
 
     fn write(&self, shard_id: u32, line: cirrus_procedures::LogLine<'_>) {
@@ -238,20 +238,20 @@ pub(crate) fn kept_messages(kept: Vec<LogLine>) -> Vec<FollowLocalLogsResponse> 
     messages
 }
 
-/// Passes the log lines of one `Caller` to the node's log book.
-pub(crate) struct CallerLines {
+/// Passes the log lines of one `CallRunner` to the node's log book.
+pub(crate) struct RunnerLines {
     book: Arc<LogBook>,
     shard_id: AtomicU32,
 }
 
-impl CallerLines {
+impl RunnerLines {
     /// Sets the shard of the following calls.
     pub(crate) fn serve(&self, shard_id: u32) {
         self.shard_id.store(shard_id, Ordering::Relaxed);
     }
 }
 
-impl LogSink for CallerLines {
+impl LogSink for RunnerLines {
     fn write(&self, line: cirrus_procedures::LogLine<'_>) {
         self.book.write(self.shard_id.load(Ordering::Relaxed), line);
     }

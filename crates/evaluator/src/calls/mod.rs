@@ -1,12 +1,13 @@
 //! Runs procedure calls. Keeps track of running calls, of their log lines, and of the procedures that are quick.
 
-mod caller;
 mod controls;
+mod library_scope;
 mod log_book;
 mod quick_procedures;
+mod runner;
 
-pub(crate) use self::caller::{Caller, Calling};
 pub use self::controls::CallId;
 pub(crate) use self::controls::{CallControls, RuntimeId};
 pub(crate) use self::log_book::{LogBook, describe, kept_messages};
 pub use self::log_book::{LogSettings, last_of};
+pub(crate) use self::runner::{CallRunner, Calling};

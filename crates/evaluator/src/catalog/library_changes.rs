@@ -64,7 +64,7 @@ pub(crate) fn upload(
     let header = v1::Library {
         name: request.name.clone(),
         version: (last_version + 1).max(request.version.into()),
-        sha256: hexadecimal(&Sha256::digest(&request.source)),
+        sha256: cirrus_proto::hex(&Sha256::digest(&request.source)),
         functions: inspected.functions,
         uploaded_at_ms: transaction.now_ms(),
         source_bytes: request.source.len() as u64,
@@ -324,10 +324,6 @@ fn deleted_version(name: &str, transaction: &Transaction<'_>) -> Result<u64, Fai
             Ok(u64::from_be_bytes(bytes.map_err(|_| Failure::internal("the catalog has a malformed version"))?))
         }
     }
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

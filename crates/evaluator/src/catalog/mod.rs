@@ -7,6 +7,7 @@
 //! | libraries and their versions | `libraries`, `library_changes` |
 //! | schedules | `schedules` |
 //! | schemas of databases, SPHiveDB's settings | `schemas` |
+//! | roles, secrets, erasures | `security` |
 //!
 //! `view` waits until this node's replica is new enough; `library_cache` and `schema_cache` keep recently read entries.
 
@@ -19,6 +20,7 @@ mod reads;
 pub(crate) mod schedules;
 mod schema_cache;
 pub(crate) mod schemas;
+mod security;
 mod terms;
 mod view;
 
@@ -29,6 +31,8 @@ pub use self::layout::{events, layout};
 pub(crate) use self::reads::Committed;
 pub use self::schedules::schedules;
 pub use self::schemas::offers_dbfile;
+pub(crate) use self::security::replace_record;
+pub use self::security::{Record, record};
 pub(crate) use self::terms::{Called, Terms};
 pub(crate) use self::view::{CATALOG_WAIT, CatalogHandle, Found};
 

@@ -204,7 +204,7 @@ fn name_of(procedure: &ProcedureName<'_>, key: &[u8]) -> String {
         return name;
     }
     let digest = Sha256::digest([procedure.as_bytes(), b"\0", key].concat());
-    let digest: String = digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
+    let digest = cirrus_proto::hex(&digest[..4]);
     let beginning: String = name.chars().take(NAME_BYTES_MAX - 1 - digest.len()).collect();
     format!("{beginning}-{digest}")
 }

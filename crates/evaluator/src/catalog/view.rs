@@ -79,6 +79,11 @@ impl CatalogHandle {
             Some(Kind::RunSchedule(request)) => request.catalog_index,
             _ => return Ok(()),
         };
+        self.applied(index, deadline).await
+    }
+
+    /// Like [`CatalogHandle::entry_applied`], but for an index.
+    pub(crate) async fn applied(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
         if let Some((replication, _)) = self.replication.get()
             && let Some(shard) = replication.upgrade().and_then(|replication| replication.shard(CATALOG_SHARD))
         {
@@ -155,7 +160,7 @@ impl CatalogHandle {
     }
 
     /// Returns the next index that the catalog will apply, and a state that is at least as new.
-    fn at_least(&self, index: u64, wait: Duration) -> Result<(u64, Arc<ShardState>), Failure> {
+    pub(crate) fn at_least(&self, index: u64, wait: Duration) -> Result<(u64, Arc<ShardState>), Failure> {
         let replica = self.replication.get().and_then(|(replication, _)| replication.upgrade()?.shard(CATALOG_SHARD));
         match replica {
             Some(shard) if index == 0 || shard.block_until_applied(index, Instant::now() + wait) => {

@@ -1,14 +1,14 @@
-//! The commands that restore a whole cluster, or one user.
+//! The commands that restore a whole cluster, or one user, and the one that clears up after an erasure.
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_engine::{Transaction, effect, named_database, restoring, schedules};
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::restore_user::Step;
-use cirrus_proto::internal::v1::{Done, Effect, Load, RestoreUser, SweepOutcome, Table, reply};
+use cirrus_proto::internal::v1::{Done, Effect, Load, RemoveErased, RestoreUser, SweepOutcome, Table, reply};
 use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::{SlotRange, SqlDatabase};
+use cirrus_proto::{Failure, Reason};
 
 use super::ShardEvaluator;
 use crate::catalog::is_definition;
@@ -46,6 +46,14 @@ pub(super) fn load(command: &Load, transaction: &mut Transaction<'_>) -> Result<
     Ok(reply::Kind::Done(Done {}))
 }
 
+pub(super) fn remove_erased(command: &RemoveErased, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
+    command
+        .deletions
+        .iter()
+        .try_for_each(|deletion| restoring::remove_erased(deletion.table(), &deletion.key, transaction))?;
+    Ok(reply::Kind::Done(Done {}))
+}
+
 fn clear(slots: Option<SlotRange>, transaction: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
     let mut deletions: Vec<Effect> = Vec::new();
     for table in [Table::Catalog, Table::Data, Table::Sql, Table::Sessions, Table::Meta] {
@@ -67,7 +75,10 @@ impl ShardEvaluator {
         command: &RestoreUser,
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
-        let RestoreUser { user, token, step } = command;
+        let RestoreUser { user, token, step, erasures } = command;
+        if self.rights.keys().ring()?.is_some_and(|ring| ring.generation(ring.leaf(user)) != *erasures) {
+            return Err(Failure::new(Reason::ChangeRefused, "the user was erased during the restore"));
+        }
         let own = |database: &Option<SqlDatabase>| match named_database(database.as_ref())? {
             database if database.user == user => Ok(database_id(database)),
             _ => Err(Failure::invalid_field("database", "must belong to the user")),

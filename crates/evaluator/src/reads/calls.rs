@@ -5,15 +5,18 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use cirrus_engine::{ShardHead, Transaction};
 use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, CallResponse};
 use cirrus_replication::{Shard, SnapshotView, Stopped, is_final};
 use tokio::time::Instant;
 
 use super::pool::ReadPool;
 use super::timed::{ReadTime, Timed};
-use crate::calls::{CallControls, Caller, Calling, RuntimeId};
+use crate::calls::{CallControls, CallRunner, Calling, RuntimeId};
 use crate::databases::{Owner, Schemas, SqlCommands};
+use crate::shares::Claim;
 
 /// Runs this node's read-only calls.
 pub(crate) struct ReadCalls {
@@ -27,7 +30,7 @@ pub(crate) struct ReadCalls {
 
 /// A runtime, and the databases that its calls have opened. `databases.rs` explains how outdated ones are recognised.
 struct Reader {
-    caller: Caller,
+    runner: CallRunner,
     sql: SqlCommands,
 }
 
@@ -45,21 +48,24 @@ impl ReadCalls {
         &self,
         shard: &Shard,
         request: CallRequest,
+        caller: Option<Caller>,
         time: ReadTime,
         deadline: Instant,
     ) -> Result<Timed<Result<CallResponse, Failure>>, Failure> {
         self.calling.governor.admit_arriving(&self.calling.catalog, shard, &request)?;
         let (shard_id, limits) = (shard.id(), self.calling.limits);
-        let clock = shard.clock().clone();
-        let read = move |Reader { caller, sql }: &mut Reader, view: &SnapshotView<'_>| {
-            caller.serve(shard_id);
+        let (clock, shares) = (shard.clock().clone(), self.calling.shares.clone());
+        let read = move |Reader { runner, sql }: &mut Reader, view: &SnapshotView<'_>| {
+            runner.serve(shard_id);
             let stored = ShardHead::load(view)?;
             let mut head = stored;
             if time == ReadTime::Now {
                 head.advance_to(clock.now());
             }
             let mut transaction = Transaction::new(view, head, &limits);
-            let answer = match caller.read(&request, &mut transaction, sql) {
+            let claim = Claim::of_caller(caller.as_ref(), routing_key(&request.key));
+            shares.check_debt(claim)?;
+            let answer = match shares.measure(claim, || runner.read(&request, &mut transaction, sql)) {
                 Ok(response) => Ok(response),
                 Err(Stopped::Failed(failure)) => Err(failure),
                 Err(Stopped::TooLong) => Err(Failure::internal("a read-only call gave up its own thread")),
@@ -73,10 +79,10 @@ impl ReadCalls {
     }
 
     fn reader(&self) -> Reader {
-        let caller = Caller::new(0, &self.calling);
-        self.controls.register(RuntimeId::Reader(self.made.fetch_add(1, Relaxed)), caller.control());
+        let runner = CallRunner::new(0, &self.calling);
+        self.controls.register(RuntimeId::Reader(self.made.fetch_add(1, Relaxed)), runner.control());
         Reader {
-            caller,
+            runner,
             sql: SqlCommands::new(Owner::Queries, self.sql, Schemas::Catalog(self.calling.catalog.clone())),
         }
     }

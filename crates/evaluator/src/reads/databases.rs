@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use cirrus_engine::{View, named_database};
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{SqlShardList, SqlShardListResult, query, query_result};
+use cirrus_proto::internal::v1::{Query, SqlShardList, SqlShardListResult, query, query_result};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SlotRange, SqlDatabase, SqlQueryResponse};
 use cirrus_replication::{Shard, ShardClock, SnapshotView};
@@ -22,11 +22,13 @@ use crate::databases::messages::{
     database_id, database_message, description_message, info_message, results, statements,
 };
 use crate::databases::metrics::{Owner, RequestKind, Sizes, SqlMeters};
+use crate::shares::{Claim, Shares};
 
 /// Answers reads of databases from this node's replicas.
 pub(crate) struct SqlReads {
     limits: SqlLimits,
     catalog: Arc<CatalogHandle>,
+    shares: Arc<Shares>,
     pool: ReadPool<Reader>,
 }
 
@@ -37,8 +39,8 @@ struct Reader {
 }
 
 impl SqlReads {
-    pub(crate) fn new(limits: SqlLimits, catalog: Arc<CatalogHandle>) -> Self {
-        SqlReads { limits, catalog, pool: ReadPool::new("query") }
+    pub(crate) fn new(limits: SqlLimits, catalog: Arc<CatalogHandle>, shares: Arc<Shares>) -> Self {
+        SqlReads { limits, catalog, shares, pool: ReadPool::new("query") }
     }
 
     /// Answers an SQL query from this node's newest state. Waits for its turn until the deadline.
@@ -48,16 +50,19 @@ impl SqlReads {
     pub(crate) async fn run(
         &self,
         shard: &Shard,
-        query: query::Kind,
+        query: Query,
         deadline: Instant,
     ) -> Result<query_result::Kind, Failure> {
         let (catalog, clock) = (self.catalog.clone(), shard.clock().clone());
-        let limits = self.limits;
+        let (limits, shares) = (self.limits, self.shares.clone());
         let make = || Ok(Reader { databases: Databases::new(limits)?, meters: SqlMeters::new(Owner::Queries) });
         let read = move |reader: &mut Reader, view: &SnapshotView<'_>| {
-            let (kind, sizes) = asked(&query);
+            let claim = Claim::of_query(&query);
+            shares.check_debt(claim)?;
+            let query = query.kind.as_ref().ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?;
+            let (kind, sizes) = asked(query);
             let began = Instant::now();
-            let outcome = answer(&mut reader.databases, (&catalog, &clock), view, &query);
+            let outcome = shares.measure(claim, || answer(&mut reader.databases, (&catalog, &clock), view, query));
             reader.meters.record(kind, began.elapsed(), &outcome, 0, sizes);
             reader.meters.follow(&reader.databases);
             outcome
@@ -77,7 +82,7 @@ pub fn export_database(
     visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>,
 ) -> Result<(), Failure> {
     let pinned = shard.state().pin();
-    let view = SnapshotView(pinned.snapshot().map_err(Failure::internal)?);
+    let view = SnapshotView(pinned.snapshot().map_err(Failure::internal)?, shard.state().keys());
     check_user(shard, &database.user)?;
     cirrus_sql::export(&view, &database_id(database), limits, visit)
 }

@@ -1,5 +1,8 @@
 //! Answers reads of one shard from this node's replica.
 
+use std::sync::Arc;
+
+use cirrus_access::{Action, Resource, needs};
 use cirrus_engine::{ExpiryCheck, View, get, shard_scan, slots_of_query};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::query::Kind;
@@ -9,6 +12,7 @@ use cirrus_proto::v1::{
     GetLibraryResponse, ReadConsistency, SqlDbfileRange, SqlGetSchemaResponse, SqlListSchemasResponse,
 };
 use cirrus_replication::{MemoryView, Shard, SnapshotView};
+use prost::Message as _;
 use tokio::time::Instant;
 
 use super::calls::ReadCalls;
@@ -16,6 +20,8 @@ use super::databases::SqlReads;
 use super::pool::ReadPool;
 use super::timed::{ReadTime, Timed};
 use crate::catalog::{CATALOG_SHARD, Committed, libraries, schedules, schemas};
+use crate::rights::Rights;
+use crate::shares::{Claim, Shares};
 
 /// Reads this node's replicas.
 pub(crate) struct Reader {
@@ -24,13 +30,29 @@ pub(crate) struct Reader {
     pub(crate) databases: SqlReads,
     /// Reads that need the disk.
     pub(crate) disk: ReadPool<()>,
+    pub(crate) rights: Arc<Rights>,
+    pub(crate) shares: Arc<Shares>,
 }
 
 impl Reader {
     /// Waits until the replica may be read with the requested consistency, and then reads a consistent snapshot of it.
     pub(crate) async fn answer(&self, shard: &Shard, query: &Query, deadline: Instant) -> Result<QueryResult, Failure> {
+        let claim = Claim::of_query(query);
+        let _running = self.shares.enter(claim, &self.rights.policy(), deadline).await?;
         await_consistency(shard, query.consistency(), deadline).await?;
-        let answer = self.read_on_time(shard, query, deadline).await;
+        let mut checked = None;
+        if let Some(caller) = &query.caller {
+            let policy = self.rights.for_read(shard, query.consistency(), deadline).await?;
+            self.rights.check_again(&policy, caller, |check| needs::of_query(query, check))?;
+            checked = Some((caller, policy));
+        }
+        let mut answer = self.read_on_time(shard, query, deadline).await;
+        if let (Ok(answer), Some((caller, policy))) = (&mut answer, checked) {
+            self.shares.charge_bytes(claim, answer.encoded_len(), false);
+            if let Some(query_result::Kind::Scan(page)) = &mut answer.kind {
+                page.pairs.retain(|pair| policy.decide(caller, Action::Read, &Resource::Key(&pair.key)).allowed);
+            }
+        }
         // If the shard has been split by now, its data may be outdated or deleted. Then even a failure may be wrong.
         shard.own_slots()?.map_or(Ok(()), |own| own.check(slots_of_query(query))).and(answer)
     }
@@ -56,14 +78,13 @@ impl Reader {
     ) -> Result<Timed<Result<QueryResult, Failure>>, Failure> {
         match &query.kind {
             Some(Kind::Call(request)) if shard.id() != CATALOG_SHARD => {
-                let Timed { answer, relies_on_clock } = self.calls.run(shard, request.clone(), time, deadline).await?;
+                let Timed { answer, relies_on_clock } =
+                    self.calls.run(shard, request.clone(), query.caller.clone(), time, deadline).await?;
                 let answer = answer.map(|response| QueryResult { kind: Some(query_result::Kind::Call(response)) });
                 Ok(Timed { answer, relies_on_clock })
             }
-            Some(kind @ (Kind::SqlQuery(_) | Kind::SqlDescribe(_) | Kind::SqlList(_)))
-                if shard.id() != CATALOG_SHARD =>
-            {
-                let kind = self.databases.run(shard, kind.clone(), deadline).await?;
+            Some(Kind::SqlQuery(_) | Kind::SqlDescribe(_) | Kind::SqlList(_)) if shard.id() != CATALOG_SHARD => {
+                let kind = self.databases.run(shard, query.clone(), deadline).await?;
                 Ok(Timed { answer: Ok(QueryResult { kind: Some(kind) }), relies_on_clock: false })
             }
             _ => self.read_state(shard, query, time, deadline).await,

@@ -144,9 +144,10 @@ fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Ans
             _ => return Err(unknown_option(&name)),
         }
     }
+    access.scope.check_write(&key)?;
     access.pages.write(Space::Keys, &key);
     let request = IncrementRequest { key, delta, ttl_ms, request_id: None };
-    let command = Command { kind: Some(command::Kind::Increment(request)) };
+    let command = Command::own(command::Kind::Increment(request));
     match cirrus_engine::evaluate(&command, access.transaction)?.kind {
         Some(reply::Kind::Increment(response)) => one(exact_integer(lua, response.value)?),
         _ => Err(Failure::internal("an increment was not answered as one").into()),

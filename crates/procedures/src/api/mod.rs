@@ -103,6 +103,7 @@ impl<'a, 'v> Access<'a, 'v> {
 
     /// Stores a value: see [`Transaction::put`].
     fn put(&mut self, key: Bytes, value: Bytes, expires_at_ms: u64, flags: u32) -> Result<u64, Failure> {
+        self.scope.check_write(&key)?;
         self.pages.write(Space::Keys, &key);
         self.transaction.put(key, value, expires_at_ms, flags)
     }
@@ -120,6 +121,7 @@ impl<'a, 'v> Access<'a, 'v> {
 
     /// Removes a key: see [`Transaction::delete`].
     fn delete(&mut self, key: &[u8]) -> Result<Option<Stored>, Failure> {
+        self.scope.check_write(key)?;
         self.pages.write(Space::Keys, key);
         self.transaction.delete(key)
     }
@@ -133,6 +135,7 @@ impl<'a, 'v> Access<'a, 'v> {
     ) -> Result<(), Raised> {
         let mut goes_on = Ok(true);
         self.transaction.scan(start, end, &mut |key, stored| {
+            let stored = stored.filter(|_| self.scope.shows(key));
             goes_on = check_budget(self.budget).and_then(|()| stored.map_or(Ok(true), |live| visit(key, live.value)));
             if matches!(goes_on, Ok(true)) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
@@ -145,7 +148,7 @@ impl<'a, 'v> Access<'a, 'v> {
     fn stash(&mut self) -> Result<&mut Stash, Failure> {
         match self.transaction.is_read_only() {
             true => Err(Failure::new(Reason::ReadOnly, "a read-only procedure cannot use the stash")),
-            false => Ok(self.stash),
+            false => self.scope.check_stash().map(|()| &mut *self.stash),
         }
     }
 

@@ -147,7 +147,7 @@ impl<'a> Shards<'a> {
 
     /// Returns the library and the function that the call runs.
     fn chosen<'r>(&self, request: &'r CallRequest) -> Result<(Rc<Linked>, &'r str), Failure> {
-        cirrus_engine::validate(&Command { kind: Some(Kind::Call(request.clone())) }, &self.settings.limits)?;
+        cirrus_engine::validate(&Command::own(Kind::Call(request.clone())), &self.settings.limits)?;
         let ProcedureName { library, version, function } = ProcedureName::parse(&request.procedure)?;
         // Libraries are files, so an invalid name must not be used as a path.
         if !is_name(library) {

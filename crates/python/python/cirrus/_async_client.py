@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
@@ -61,10 +62,16 @@ async def _answer(request: _native.Request[_Answer]) -> _Answer:
 
 
 async def connect_async(
-    endpoints: str | Iterable[str] | None = None, *, timeout: float = 10.0, cluster: str | None = None
+    endpoints: str | Iterable[str] | None = None,
+    *,
+    timeout: float = 10.0,
+    cluster: str | None = None,
+    credentials: str | os.PathLike[str] | None = None,
+    token: str | None = None,
+    password: tuple[str, str] | None = None,
 ) -> AsyncClient:
     """Like `connect`, but for asyncio."""
-    request = _native.connect(_arguments.endpoints(endpoints), timeout, _arguments.cluster(cluster))
+    request = _native.connect(_arguments.endpoints(endpoints), timeout, _arguments.cluster(cluster), credentials, token, password)
     return AsyncClient(await _answer(request))
 
 
@@ -76,6 +83,10 @@ class AsyncClient:
 
     def __init__(self, connection: _native.Connection) -> None:
         self._connection = connection
+
+    def set_token(self, token: str) -> None:
+        """Replaces the token of all later requests, for example before the present one expires."""
+        self._connection.set_token(token)
 
     def with_timeout(self, timeout: float) -> AsyncClient:
         """Like `Client.with_timeout`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -10,15 +11,27 @@ from ._answers import Entry, Rows
 from ._arguments import Parameters, Statement, Text
 
 
-def connect(endpoints: str | Iterable[str] | None = None, *, timeout: float = 10.0, cluster: str | None = None) -> Client:
+def connect(
+    endpoints: str | Iterable[str] | None = None,
+    *,
+    timeout: float = 10.0,
+    cluster: str | None = None,
+    credentials: str | os.PathLike[str] | None = None,
+    token: str | None = None,
+    password: tuple[str, str] | None = None,
+) -> Client:
     """Connects to a cluster.
 
     `endpoints` are the addresses of some nodes, as "host:port,host:port" or as a list. One reachable node is enough, since it reports the
     addresses of all others. No request takes longer than `timeout` seconds. `cluster` is the id of the expected cluster, which
     `cirrus status` shows. The nodes of any other cluster refuse every request. If `endpoints` or `cluster` is missing, the environment
     variable CIRRUS_ENDPOINTS or CIRRUS_CLUSTER is used.
+
+    `credentials` turns TLS on: it is a directory with the cluster's ca.crt, and perhaps with a certificate from `cirrus cert issue`.
+    `token`, or `password` as (account, password), counts before that certificate. The defaults come from CIRRUS_CREDENTIALS, CIRRUS_TOKEN,
+    and CIRRUS_ACCOUNT with CIRRUS_PASSWORD.
     """
-    request = _native.connect(_arguments.endpoints(endpoints), timeout, _arguments.cluster(cluster))
+    request = _native.connect(_arguments.endpoints(endpoints), timeout, _arguments.cluster(cluster), credentials, token, password)
     return Client(request.wait())
 
 
@@ -31,6 +44,10 @@ class Client:
 
     def __init__(self, connection: _native.Connection) -> None:
         self._connection = connection
+
+    def set_token(self, token: str) -> None:
+        """Replaces the token of all later requests, for example before the present one expires."""
+        self._connection.set_token(token)
 
     def with_timeout(self, timeout: float) -> Client:
         """The same client, with another timeout in seconds for its requests. Both clients use the same connections."""

@@ -29,6 +29,7 @@ impl Replication {
     pub async fn serve_snapshot(
         &self,
         incoming: Streaming<pb::SnapshotChunk>,
+        certified_id: Option<u64>,
     ) -> Result<pb::InstallSnapshotResponse, Status> {
         let find = |target: Target| match self.groups.find(target, false) {
             Found::Here(shard) => Ok(Recipient {
@@ -55,6 +56,9 @@ impl Replication {
         let Found::Here(shard) = self.groups.find(received.target, false) else {
             return Err(Status::unavailable("the replica stopped"));
         };
+        if certified_id.is_some_and(|node_id| !shard.may_be_on(vote_to_pb(&received.vote).replica_id, node_id)) {
+            return Err(Status::permission_denied("the snapshot is sent in the name of another node's replica"));
+        }
         let vote = install(&shard, received).await?;
         Ok(pb::InstallSnapshotResponse { vote: Some(vote_to_pb(&vote)) })
     }

@@ -2,7 +2,9 @@
 
 use cirrus_engine::ShardHead;
 use cirrus_machine::threads;
-use cirrus_proto::internal::v1::{CommandRecord, LogCursor, LogSegment, LoggedProposal, Proposal, Survivor, entry};
+use cirrus_proto::internal::v1::{
+    CommandRecord, LogCursor, LogSegment, LoggedProposal, Proposal, SecurityRecord, Survivor, effect, entry,
+};
 use cirrus_proto::v1::Cause;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::ShardLog;
@@ -91,6 +93,11 @@ fn read(log: &ShardLog, cursor: &LogCursor, applied: u64) -> Result<LogSegment, 
         (fence.term, fence.sequence) = (proposal.term, proposal.sequence);
         if proposal.clock_ms == 0 {
             describe_as_one_command(&mut proposal)?;
+        }
+        for secret in
+            proposal.effects.iter_mut().filter(|effect| SecurityRecord::is_secret(effect.table(), &effect.key))
+        {
+            secret.change = Some(effect::Change::Delete(true));
         }
         if proposal.new_shard_head.is_some() || proposal.commands.iter().any(|command| command.cause() != Cause::Upkeep)
         {

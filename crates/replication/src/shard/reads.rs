@@ -49,7 +49,7 @@ impl Shard {
     pub async fn store_clock(&self, deadline: Instant) -> Result<(), Failure> {
         // A sweep removes expired values, and every change to the state also stores the clock. If many reads wait at the same time, their
         // commands share one log entry.
-        let sweep = Command { kind: Some(Kind::SweepExpired(SweepExpired { limit: 1 })) };
+        let sweep = Command::own(Kind::SweepExpired(SweepExpired { limit: 1 }));
         match self.execute(sweep, deadline).await {
             Ok(_) => Ok(()),
             Err(failure) if failure.reason == Reason::OutcomeUnknown => Err(no_quorum(self.id)),

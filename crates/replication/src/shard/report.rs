@@ -49,6 +49,12 @@ impl ShardReport {
 }
 
 impl Shard {
+    /// Whether a replica may be on a node. One that this replica does not know may have been added by entries that it still lacks.
+    pub(crate) fn may_be_on(&self, replica_id: u64, node_id: u64) -> bool {
+        let members = self.group.server_metrics().borrow_watched().membership_config.clone();
+        members.membership().get_node(&replica_id).is_none_or(|node| node.node_id == node_id)
+    }
+
     /// Returns this replica's view of its group.
     pub fn report(&self) -> ShardReport {
         let metrics = self.group.metrics().borrow_watched().clone();

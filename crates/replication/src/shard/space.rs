@@ -56,6 +56,8 @@ fn stores_data(command: &Command) -> bool {
             | Kind::SplitShard(_)
             | Kind::RequireCatalog(_)
             | Kind::ChangeLayout(_)
+            | Kind::ReplaceRecord(_)
+            | Kind::RemoveErased(_)
             | Kind::RegisterNode(_),
         ) => false,
         Some(Kind::Load(load)) => !load.clear,

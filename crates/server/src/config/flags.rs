@@ -30,6 +30,18 @@ pub struct Flags {
     /// `--expect`
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expect: Option<u32>,
+    /// `--invitation`
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub invitation: Option<String>,
+    /// `--insecure`
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub insecure: Option<bool>,
+    /// `--tls-dir`, for `tls.dir`
+    #[serde(skip)]
+    pub tls_dir: Option<PathBuf>,
+    /// `--key-dir`, for `encryption.key_dir`
+    #[serde(skip)]
+    pub key_dir: Option<PathBuf>,
     /// `--shards`
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shards: Option<u32>,

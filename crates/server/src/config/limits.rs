@@ -34,6 +34,8 @@ pub struct LimitsSection {
     pub session_replies: usize,
     /// How long a session is kept after its last new request, in milliseconds.
     pub session_idle_ms: u64,
+    /// Whether a caller or a user that keeps others waiting with slow or many requests must wait for them in turn.
+    pub fair_shares: bool,
     /// Maximum number of open gRPC connections. Above it, a new connection replaces one that has not sent a complete request. If there is
     /// no such connection, the new one is closed immediately.
     pub connections: usize,
@@ -104,6 +106,7 @@ impl Default for LimitsSection {
             mailbox_commands: limits.mailbox_commands,
             session_replies: limits.session_replies,
             session_idle_ms: limits.session_idle_ms,
+            fair_shares: true,
             connections: 8192,
             streams_per_connection: 1024,
             request_bytes: 64 * 1024 * 1024,

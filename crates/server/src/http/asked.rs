@@ -7,6 +7,7 @@ use axum::extract::connect_info::ConnectInfo;
 use axum::extract::{FromRequest, FromRequestParts as _, Request};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use cirrus_cluster::{ClusterNode, trace_context};
+use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::RequestId;
 use cirrus_proto::{Failure, Reason};
 
@@ -18,6 +19,7 @@ use super::whole_bodies::WholeBodies;
 use crate::key_value::KeyValueService;
 use crate::places::{Origin, Place};
 use crate::procedures::ProceduresService;
+use crate::security::Gate;
 
 /// A write with this header takes effect only once, however often the client sends it.
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -25,6 +27,7 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// The services that answer requests. They exist once the node has started.
 pub(crate) struct Services {
     pub(crate) node: Arc<ClusterNode>,
+    pub(crate) gate: Arc<Gate>,
     pub(crate) key_value: Arc<KeyValueService>,
     pub(crate) procedures: Arc<ProceduresService>,
 }
@@ -37,6 +40,10 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
+    fn services(&self) -> Result<&Services, Failure> {
+        self.services.get().ok_or_else(|| Failure::new(Reason::NotReady, "the node is starting"))
+    }
+
     /// Returns the current limits on bodies, which follow the cluster's settings.
     fn bodies(&self) -> WholeBodies {
         let limits = self.services.get().map(|services| services.node.limits());
@@ -51,6 +58,7 @@ pub(super) struct Asked {
     pub(super) headers: HeaderMap,
     pub(super) parameters: Parameters,
     pub(super) body: Bytes,
+    caller: Caller,
     uri: Uri,
     place: Arc<Place>,
 }
@@ -63,10 +71,20 @@ impl FromRequest<Arc<Gateway>> for Asked {
         gateway.hosts.check(&parts.headers).map_err(|problem| Failure::new(Reason::OriginNotAllowed, problem))?;
         let asking = ConnectInfo::<Asking>::from_request_parts(&mut parts, gateway).await;
         let ConnectInfo(Asking(place)) = asking.map_err(|error| Failure::internal(error.body_text()))?;
+        let gate = &gateway.services()?.gate;
+        let caller = gate.authenticate(Some(&place), &parts.headers, parts.uri.path()).await?;
         let body = gateway.bodies().read(body).await?;
         place.asked();
         let parameters = Parameters::of(parts.uri.query())?;
-        Ok(Asked { gateway: Arc::clone(gateway), headers: parts.headers, parameters, body, uri: parts.uri, place })
+        Ok(Asked {
+            gateway: Arc::clone(gateway),
+            headers: parts.headers,
+            parameters,
+            body,
+            caller,
+            uri: parts.uri,
+            place,
+        })
     }
 }
 
@@ -76,7 +94,7 @@ impl Asked {
     /// # Errors
     /// NOT_READY if the node is still starting.
     pub(super) fn services(&self) -> Result<&Services, Failure> {
-        self.gateway.services.get().ok_or_else(|| Failure::new(Reason::NotReady, "the node is starting"))
+        self.gateway.services()
     }
 
     /// Returns the path's third segment, for example the key in `/v1/keys/{key}`.
@@ -93,6 +111,7 @@ impl Asked {
             }
         }
         request.extensions_mut().insert(Origin { place: Arc::clone(&self.place), number: 0 });
+        request.extensions_mut().insert(self.caller.clone());
         request
     }
 

@@ -19,6 +19,9 @@ mod problem;
 mod sphivedb;
 mod whole_bodies;
 
+pub use self::parameters::fuzz_address;
+
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -33,6 +36,9 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::serve::IncomingStream;
+use cirrus_tls::Tls;
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
 use http_body::{Frame, SizeHint};
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::watch;
@@ -43,11 +49,12 @@ use crate::answers::CountedBody;
 use crate::connections::Connections;
 use crate::places::{Origin, Place};
 use crate::readiness::State;
+use crate::security::transport::Opened;
 
 use self::problem::Problem;
 
 pub(crate) use self::asked::{Gateway, Services};
-pub(crate) use self::hosts::HttpHosts;
+pub(crate) use self::hosts::{HttpHosts, host_of};
 pub(crate) use self::sphivedb::LateEdge;
 pub(crate) use self::whole_bodies::WholeBodies;
 pub(crate) use self::{gateway::router as gateway, sphivedb::router as sphivedb};
@@ -81,7 +88,8 @@ async fn admit(Shared(admission): Shared<Admission>, request: Request, next: Nex
 }
 
 /// Serves connections until the node stops.
-pub(crate) async fn serve(connections: Connections, router: Router) {
+pub(crate) async fn serve(connections: Connections, tls: Option<Arc<Tls>>, address: SocketAddr, router: Router) {
+    let connections = Accepted(connections.into_stream(None, tls).boxed(), address);
     let router = router.layer(middleware::from_fn(follow));
     let served = axum::serve(connections, router.into_make_service_with_connect_info::<Asking>()).await;
     if let Err(error) = served {
@@ -89,13 +97,33 @@ pub(crate) async fn serve(connections: Connections, router: Router) {
     }
 }
 
+/// The connections whose clients have begun to speak, and the listener's address.
+pub(crate) struct Accepted(BoxStream<'static, std::io::Result<Opened>>, SocketAddr);
+
+impl axum::serve::Listener for Accepted {
+    type Io = Opened;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (Opened, SocketAddr) {
+        match self.0.next().await {
+            Some(Ok(opened)) => (opened, self.1),
+            // The stream has no errors, and ends only when the runtime does.
+            _ => std::future::pending().await,
+        }
+    }
+
+    fn local_addr(&self) -> std::io::Result<SocketAddr> {
+        Ok(self.1)
+    }
+}
+
 /// The connection on which a request arrived.
 #[derive(Clone)]
 pub(crate) struct Asking(pub(crate) Arc<Place>);
 
-impl Connected<IncomingStream<'_, Connections>> for Asking {
-    fn connect_info(stream: IncomingStream<'_, Connections>) -> Asking {
-        Asking(Arc::clone(stream.io().place()))
+impl Connected<IncomingStream<'_, Accepted>> for Asking {
+    fn connect_info(stream: IncomingStream<'_, Accepted>) -> Asking {
+        Asking(Arc::clone(&stream.io().place))
     }
 }
 
@@ -216,7 +244,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let patience = Patience::new(Duration::from_secs(60));
         let places = Places::new("http", Protocol::Http1, 16, patience, Answers::new(1_000_000, 1_000_000));
-        tokio::spawn(serve(Connections::new(listener, places), router));
+        tokio::spawn(serve(Connections::new(listener, places), None, address, router));
         address
     }
 

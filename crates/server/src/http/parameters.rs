@@ -72,6 +72,12 @@ impl Parameters {
     }
 }
 
+/// A fuzz target (crates/fuzz).
+#[doc(hidden)]
+pub fn fuzz_address(text: &str) {
+    drop((segment(text, 0), Parameters::of(Some(text)), super::host_of(text), crate::deadline::parse_timeout(text)));
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

@@ -21,7 +21,7 @@ use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use cirrus_evaluator::databases::result_sets;
-use cirrus_proto::internal::v1::{Command, SqlExecute, command, reply};
+use cirrus_proto::internal::v1::{Caller, Command, SqlExecute, command, reply};
 use cirrus_proto::json::{VALUES_MAX, count_values};
 use cirrus_proto::v1::{SqlDatabase, SqlExecuteRequest, SqlRemoveRequest, SqlStatement};
 use cirrus_proto::{Failure, Reason};
@@ -51,8 +51,8 @@ pub(crate) fn router(edge: LateEdge, bodies: WholeBodies, hosts: HttpHosts) -> R
     Router::new().route("/sphivedb", post(serve)).fallback(serve_any_path).with_state(Arc::new(endpoint))
 }
 
-/// Proof that the request does not come from another site's page. It is checked first, so that the body is not read if the check fails.
-struct OwnSite;
+/// The caller of a request that does not come from another site's page. It is checked first, so that the body is not read if that fails.
+struct OwnSite(Caller);
 
 impl FromRequestParts<Arc<Endpoint>> for OwnSite {
     type Rejection = (StatusCode, String);
@@ -63,7 +63,22 @@ impl FromRequestParts<Arc<Endpoint>> for OwnSite {
                 endpoint.rpc.begin().answer(Code::PermissionDenied);
                 Err((StatusCode::FORBIDDEN, format!("{problem}\n")))
             }
-            _ => Ok(OwnSite),
+            _ if parts.method != Method::POST => Ok(OwnSite(Caller::default())),
+            _ => {
+                let Some(edge) = endpoint.edge.get() else {
+                    endpoint.rpc.begin().answer(Code::Unavailable);
+                    return Err((StatusCode::SERVICE_UNAVAILABLE, "the node is starting\n".to_owned()));
+                };
+                let place = parts.extensions.get::<ConnectInfo<Asking>>().map(|ConnectInfo(Asking(place))| &**place);
+                edge.gate.authenticate(place, &parts.headers, "/sphivedb").await.map(OwnSite).map_err(|failure| {
+                    endpoint.rpc.begin().answer(failure.code());
+                    let is_refused = failure.reason == Reason::Unauthenticated;
+                    (
+                        if is_refused { StatusCode::UNAUTHORIZED } else { StatusCode::SERVICE_UNAVAILABLE },
+                        format!("{}\n", failure.message),
+                    )
+                })
+            }
         }
     }
 }
@@ -100,7 +115,7 @@ async fn serve_any_path(
 }
 
 async fn serve(
-    _: OwnSite,
+    OwnSite(caller): OwnSite,
     ConnectInfo(Asking(place)): ConnectInfo<Asking>,
     State(endpoint): State<Arc<Endpoint>>,
     WholeBody(body): WholeBody,
@@ -111,7 +126,7 @@ async fn serve(
         observation.answer(Code::Unavailable);
         return (StatusCode::SERVICE_UNAVAILABLE, "the node is starting\n").into_response();
     };
-    let _admitted = match edge.requests.admit() {
+    let _admitted = match edge.requests.admit_for(&caller) {
         Ok(admitted) => admitted,
         Err(failure) => {
             observation.answer(failure.code());
@@ -127,7 +142,7 @@ async fn serve(
     let mut outcomes = Vec::new();
     let mut code = Code::Ok;
     for call in incoming.calls() {
-        let outcome = run(edge, call, Instant::now() + edge.deadlines.default).await;
+        let outcome = run(edge, &caller, call, Instant::now() + edge.deadlines.default).await;
         if outcome.is_err() {
             code = code_of(&outcome);
         }
@@ -137,7 +152,7 @@ async fn serve(
     ([(CONTENT_TYPE, "application/json")], incoming.answer(outcomes)).into_response()
 }
 
-async fn run(edge: &Edge, call: &Call, deadline: Instant) -> Result<Answer, Failure> {
+async fn run(edge: &Edge, caller: &Caller, call: &Call, deadline: Instant) -> Result<Answer, Failure> {
     let id = call.database();
     let dbname = id.dbname.to_ascii_lowercase();
     let (dbfile_offered, dbname_offered) = edge.node.sphivedb_offers(id.dbfile, &dbname, deadline).await?;
@@ -156,7 +171,7 @@ async fn run(edge: &Edge, call: &Call, deadline: Instant) -> Result<Answer, Fail
                 request_id: None,
             };
             let execute = SqlExecute { request: Some(request), scripts: true, types_as_written: true };
-            let command = Command { kind: Some(command::Kind::SqlExecute(execute)) };
+            let command = Command::of(caller, command::Kind::SqlExecute(execute));
             let shard_id = edge.route(&command)?;
             let routed = edge.node.command(shard_id, command, deadline, true).await?;
             match reply_kind(routed.value)? {
@@ -166,7 +181,7 @@ async fn run(edge: &Edge, call: &Call, deadline: Instant) -> Result<Answer, Fail
         }
         Call::Remove { .. } => {
             let request = SqlRemoveRequest { database: Some(database), request_id: None };
-            match edge.node.remove_database(request, deadline, true).await {
+            match edge.remove_database(caller, request, deadline, true).await {
                 // SPHiveDB also reported success if the database did not exist, and its Java client relies on that.
                 Ok(_) => Ok(Answer::Removed),
                 Err(failure) if failure.reason == Reason::DatabaseNotFound => Ok(Answer::Removed),

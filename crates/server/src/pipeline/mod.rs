@@ -14,12 +14,13 @@ mod translate;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use cirrus_access::needs;
+use cirrus_cluster::Queued;
 use cirrus_engine::check_key;
-use cirrus_proto::internal::v1::{Command, query, query_result, reply};
+use cirrus_proto::internal::v1::{Caller, Command, query, query_result, reply};
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{GetRequest, PipelineRequest, PipelineResponse};
 use cirrus_proto::{Failure, Reason, ShardMap};
-use cirrus_replication::Submitted;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
 use tokio::sync::{mpsc, watch};
@@ -41,6 +42,7 @@ use crate::grpc::key_value_client;
 use crate::observation::Rpc;
 use crate::peers::Peers;
 use crate::places::{Origin, Place as ConnectionPlace};
+use crate::security::caller_of;
 
 /// The stream of answers of an open pipeline.
 pub(crate) type Pipeline = Pin<Box<dyn Stream<Item = Result<PipelineResponse, Status>> + Send>>;
@@ -88,13 +90,14 @@ impl Pipelines {
     /// Opens a pipeline for a stream of requests.
     pub(crate) fn open(self: &Arc<Self>, request: Request<Streaming<PipelineRequest>>) -> Result<Pipeline, Failure> {
         self.edge.node.check_speaks_for_cluster()?;
-        let admitted = self.admission.admit()?;
+        let caller = caller_of(request.extensions());
+        let admitted = self.admission.admit_for(&caller)?;
         let forwarded = is_forwarded(request.metadata());
-        let edge = Arc::clone(&self.edge);
-        let run = move |job| run(&edge, job);
+        let (edge, sender) = (Arc::clone(&self.edge), caller.clone());
+        let run = move |job| run(&edge, &sender, job);
         let bounds = Bounds { may_relay: !forwarded, ..self.bounds };
         let place = request.extensions().get::<Origin>().map(|origin| Arc::clone(&origin.place));
-        let shards = Routes { pipelines: Arc::clone(self), place, _admitted: admitted };
+        let shards = Routes { pipelines: Arc::clone(self), caller, place, _admitted: admitted };
         let mut stopping = self.stopping.clone();
         let stopped = async move {
             // This only fails if the sender was dropped, which also means that the node is stopping.
@@ -109,6 +112,7 @@ impl Pipelines {
 /// Gives one pipeline access to the shards.
 struct Routes {
     pipelines: Arc<Pipelines>,
+    caller: Caller,
     /// The state of the connection that gets the answers.
     place: Option<Arc<ConnectionPlace>>,
     _admitted: Admitted,
@@ -118,7 +122,10 @@ impl Shards for Routes {
     fn route(&self, operation: &Operation) -> Result<u32, Failure> {
         let edge = &self.pipelines.edge;
         match operation {
-            Operation::Command(command) => edge.route(command),
+            Operation::Command(command) => {
+                let shard_id = edge.route(command)?;
+                edge.gate.rights().check(&self.caller, |check| needs::of_command(command, check)).map(|()| shard_id)
+            }
             Operation::Get(get) => {
                 check_key(&get.key, &edge.node.limits())?;
                 check_consistency(get.consistency)?;
@@ -143,9 +150,13 @@ impl Shards for Routes {
         self.place.as_ref().is_none_or(|place| !place.waiting.is_full())
     }
 
+    fn has_turn(&self) -> bool {
+        self.pipelines.edge.node.evaluators().shares().has_room(&self.caller)
+    }
+
     fn open(&self, leader: &str, requests: mpsc::UnboundedReceiver<PipelineRequest>) -> Opening {
         let channel = self.pipelines.peers.channel(leader);
-        let request = self.pipelines.edge.node.forwarded(UnboundedReceiverStream::new(requests));
+        let request = self.pipelines.edge.node.forwarded(&self.caller, UnboundedReceiverStream::new(requests));
         Box::pin(async move {
             let answers: Answers = key_value_client(channel?).pipeline(request).await?.into_inner().boxed();
             Ok(answers)
@@ -155,7 +166,7 @@ impl Shards for Routes {
 
 /// Runs one request on this node. When this function returns, a command is already in its shard's mailbox. Commands therefore run in the
 /// order in which this function is called.
-fn run(edge: &Arc<Edge>, job: Job) -> impl Future<Output = Outcome> + Send + use<> {
+fn run(edge: &Arc<Edge>, caller: &Caller, job: Job) -> impl Future<Output = Outcome> + Send + use<> {
     let rpc = job.rpc();
     let Job { pending, place, operation, deadline } = job;
     let kept = place.map(|_| operation.clone());
@@ -163,15 +174,16 @@ fn run(edge: &Arc<Edge>, job: Job) -> impl Future<Output = Outcome> + Send + use
     let edge = Arc::clone(edge);
     let running = match (operation, place) {
         (Operation::Command(command), _) => {
-            Running::Submitted(submit(&edge, rpc, shard_id, command, deadline), response_of_reply)
+            Running::Submitted(submit(&edge, caller, rpc, shard_id, command, deadline), response_of_reply)
         }
-        (Operation::Get(get), Some(Place::Executor)) => {
-            Running::Submitted(submit(&edge, rpc, shard_id, ordered_read(get), deadline), response_of_ordered_read)
-        }
+        (Operation::Get(get), Some(Place::Executor)) => Running::Submitted(
+            submit(&edge, caller, rpc, shard_id, ordered_read(get), deadline),
+            response_of_ordered_read,
+        ),
         (Operation::Get(get), _) => {
             // Requests that must stay in order are not forwarded here, since they could overtake each other. The pipeline itself sends them
             // to the leader.
-            let arrival = Arrival { deadline, forwarded: place.is_some(), outlet: None };
+            let arrival = Arrival { caller: caller.clone(), deadline, forwarded: place.is_some(), outlet: None };
             // Boxed, since the futures of all requests would otherwise be as large as that of a read.
             Running::Read(Box::pin(read(Arc::clone(&edge), rpc, shard_id, get, arrival)))
         }
@@ -196,19 +208,22 @@ fn run(edge: &Arc<Edge>, job: Job) -> impl Future<Output = Outcome> + Send + use
 }
 
 enum Running {
-    Submitted(Result<Submitted, Failure>, fn(reply::Kind) -> Option<Response>),
+    Submitted(Result<Queued, Failure>, fn(reply::Kind) -> Option<Response>),
     Read(BoxFuture<'static, Result<Response, Failure>>),
 }
 
 fn submit(
     edge: &Edge,
+    caller: &Caller,
     rpc: &'static str,
     shard_id: u32,
     command: Command,
     deadline: Instant,
-) -> Result<Submitted, Failure> {
+) -> Result<Queued, Failure> {
     let _entered = request_span(rpc, shard_id, &command).entered();
-    edge.node.submit(shard_id, command, deadline).unwrap_or_else(|| Err(edge.node.elsewhere(shard_id)))
+    edge.node
+        .submit(shard_id, Command { caller: Some(caller.clone()), ..command }, deadline)
+        .unwrap_or_else(|| Err(edge.node.elsewhere(shard_id)))
 }
 
 async fn read(

@@ -93,9 +93,9 @@ impl<T> Relay<T> {
 
 /// Returns the failure of a request whose relay broke.
 pub(super) fn failure_of_broken(status: &Status, is_read: bool) -> Failure {
-    // TOO_MANY_REQUESTS means that the other node refused the whole stream before it read any request.
+    // These reasons mean that the other node refused the whole stream before it read any request.
     if let Some(failure) = Failure::from_status(status)
-        && failure.reason == Reason::TooManyRequests
+        && matches!(failure.reason, Reason::TooManyRequests | Reason::ShareExceeded | Reason::Unauthenticated)
     {
         return failure;
     }

@@ -52,6 +52,10 @@ pub(super) trait Shards: Send + Unpin + 'static {
     fn awaits_leader(&self, shard_id: u32) -> bool;
     /// Whether there is room for more answers that wait for the client.
     fn has_room(&self) -> bool;
+    /// Whether the caller has not used up its share of the node.
+    fn has_turn(&self) -> bool {
+        true
+    }
     /// Opens a pipeline to the node at the address `leader`.
     fn open(&self, leader: &str, requests: mpsc::UnboundedReceiver<PipelineRequest>) -> Opening;
 }
@@ -197,6 +201,7 @@ where
             && read < READ_AT_ONCE
             && self.in_flight < self.bounds.requests
             && self.in_flight_bytes < self.bounds.bytes
+            && self.waits_until(context, S::has_turn)
         {
             match self.requests.poll_next_unpin(context) {
                 Poll::Pending => break,
@@ -264,8 +269,9 @@ where
         self.running.push((self.run)(Job { pending, place, operation, deadline }));
     }
 
-    fn has_room(&mut self, context: &mut Context<'_>) -> bool {
-        while !self.shards.has_room() {
+    /// Returns whether a condition holds. If not, the stream is polled again after a pause.
+    fn waits_until(&mut self, context: &mut Context<'_>, holds: fn(&S) -> bool) -> bool {
+        while !holds(&self.shards) {
             let pause = self.room_pause.get_or_insert_with(|| Box::pin(tokio::time::sleep(ROOM_PAUSE)));
             if pause.as_mut().poll(context).is_pending() {
                 return false;
@@ -322,7 +328,7 @@ where
 
     /// Takes a request out of its lane, and answers it. It has no `place` if it was relayed.
     fn conclude(&mut self, place: Option<Place>, pending: Pending, response: Response) {
-        let never_ran = [Reason::CrossShard, Reason::MailboxFull, Reason::DeadlineExceeded];
+        let never_ran = [Reason::CrossShard, Reason::MailboxFull, Reason::DeadlineExceeded, Reason::QuotaExceeded];
         let lane = self.lane(pending.shard_id);
         match place {
             // Such a request overtakes no other.
@@ -406,7 +412,8 @@ where
                 this.ready_bytes -= response.response.as_ref().map_or(0, value_bytes);
                 return Poll::Ready(Some(Ok(response)));
             }
-            let mut progress = this.has_room(context) && (this.collect_local(context) | this.collect_relayed(context));
+            let mut progress =
+                this.waits_until(context, S::has_room) && (this.collect_local(context) | this.collect_relayed(context));
             progress |= this.end_pause(context) | this.release_held();
             // Send the answers before reading more requests.
             if this.ready.is_empty() {

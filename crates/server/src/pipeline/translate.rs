@@ -32,7 +32,7 @@ impl Operation {
             Some(Request::Transact(transact)) => command::Kind::Transact(transact),
             None => return Err(Failure::invalid_field("request", "one must be set")),
         };
-        Ok(Operation::Command(Command { kind: Some(kind) }))
+        Ok(Operation::Command(Command::own(kind)))
     }
 
     /// Converts the operation back into a message, so that it can be sent to another node.
@@ -71,7 +71,7 @@ impl Operation {
     pub(super) fn size(&self) -> usize {
         match self {
             Operation::Get(get) => get.key.len(),
-            Operation::Command(Command { kind: Some(command::Kind::Put(put)) }) => put.key.len() + put.value.len(),
+            Operation::Command(Command { kind: Some(command::Kind::Put(put)), .. }) => put.key.len() + put.value.len(),
             Operation::Command(command) => prost::Message::encoded_len(command),
         }
     }
@@ -106,7 +106,7 @@ pub(super) fn ordered_read(get: GetRequest) -> Command {
     let get = GetRequest { consistency: ReadConsistency::Unspecified as i32, ..get };
     let operation = TransactOperation { operation: Some(transact_operation::Operation::Get(get)) };
     let transact = TransactRequest { success: vec![operation], ..TransactRequest::default() };
-    Command { kind: Some(command::Kind::Transact(transact)) }
+    Command::own(command::Kind::Transact(transact))
 }
 
 /// Converts the reply to an [`ordered_read`] into an answer.

@@ -10,7 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{ShardScan, ShardScanResult, query, query_result};
+use cirrus_access::{Action, Resource, needs};
+use cirrus_evaluator::Claim;
+use cirrus_proto::internal::v1::{Caller, Query, ShardScan, ShardScanResult, query, query_result};
+use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{ScanRequest, ScanResponse};
 use cirrus_proto::{Failure, Reason, ShardMap};
 use tokio::sync::{Semaphore, mpsc};
@@ -25,6 +28,7 @@ use crate::admission::{Admission, Admitted};
 use crate::edge::{Arrival, Edge, Outlet, check_consistency, code_of, is_forwarded, mismatched_reply};
 use crate::observation::Rpc;
 use crate::places::Origin;
+use crate::security::caller_of;
 
 /// Maximum number of scans that keep pairs which they have read ahead. If all shards have large values, this takes several megabytes for
 /// each scan.
@@ -44,7 +48,9 @@ pub(crate) struct Scans {
 /// Reads the pages of one scan from the shards.
 struct ShardPages {
     edge: Arc<Edge>,
+    caller: Caller,
     map: Arc<ShardMap>,
+    prefix: Bytes,
     end: Bytes,
     keys_only: bool,
     consistency: i32,
@@ -87,7 +93,8 @@ impl Scans {
     }
 
     fn prepare(&self, request: Request<ScanRequest>) -> Result<(Merge<ShardPages>, Admitted), Failure> {
-        let admitted = self.admission.admit()?;
+        let caller = caller_of(request.extensions());
+        let admitted = self.admission.admit_for(&caller)?;
         let deadline = self.edge.deadlines.stated(Instant::now(), request.metadata())?;
         let forwarded = is_forwarded(request.metadata());
         let origin = request.extensions().get::<Origin>().cloned();
@@ -96,12 +103,21 @@ impl Scans {
         check_consistency(request.consistency)?;
         let limits = &self.edge.node.limits();
         let range = KeyRange::of(&request, limits)?;
+        let (rights, prefix) = (self.edge.gate.rights(), needs::common_prefix(&range.start, &range.end));
+        rights.check(&caller, |check| check(Action::Read, Resource::Prefix(prefix)))?;
+        if routing_key(prefix).len() < prefix.len() {
+            // A scan of one user counts as one request towards the user's quota.
+            let claim = Claim::of_caller(Some(&caller), routing_key(prefix));
+            drop(self.edge.node.evaluators().shares().enter_now(claim, &rights.policy())?);
+        }
         let map = self.edge.node.shard_map()?;
         let shard_ids = if range.is_empty() { Vec::new() } else { (1..=map.shard_count()).collect() };
         let page = PageSize { pairs: limits.scan_page_pairs, bytes: limits.scan_page_bytes };
         let source = ShardPages {
             edge: Arc::clone(&self.edge),
+            caller,
             map,
+            prefix: range.start.slice_ref(prefix),
             end: range.end,
             keys_only: request.keys_only,
             consistency: request.consistency,
@@ -180,15 +196,19 @@ impl PageSource for ShardPages {
         let deadline = self.deadline.map_or(page_deadline, |deadline| deadline.min(page_deadline));
         let scan = ShardScan {
             start,
+            prefix: self.prefix.clone(),
             end: self.end.clone(),
             max_pairs: u32::try_from(pairs_max).unwrap_or(u32::MAX),
             max_bytes: u32::try_from(bytes_max).unwrap_or(u32::MAX),
             keys_only: self.keys_only,
             slots: self.map.slots_of(shard_id),
         };
-        let arrival = Arrival { deadline, forwarded: self.forwarded, outlet: self.outlet.clone() };
-        match self.edge.query(shard_id, query::Kind::Scan(scan), self.consistency, &arrival).await?.value {
-            query_result::Kind::Scan(result) => Ok(result),
+        let arrival =
+            Arrival { caller: self.caller.clone(), deadline, forwarded: self.forwarded, outlet: self.outlet.clone() };
+        // The scan was allowed when it began, and the replica decides again for each page.
+        let query = Query::of(&self.caller, query::Kind::Scan(scan), self.consistency);
+        match self.edge.read(shard_id, &query, &arrival).await?.value.kind {
+            Some(query_result::Kind::Scan(result)) => Ok(result),
             _ => Err(mismatched_reply()),
         }
     }

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use cirrus_access::{Action, needs};
+use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::{SqlImportRequest, SqlImportResponse};
 use cirrus_proto::{Failure, Reason};
 use tokio::time::Instant;
@@ -9,6 +11,7 @@ use tonic::{Request, Streaming};
 
 use crate::admission::Admission;
 use crate::edge::Edge;
+use crate::security::caller_of;
 
 pub(super) async fn run(
     edge: &Edge,
@@ -16,12 +19,13 @@ pub(super) async fn run(
     request: Request<Streaming<SqlImportRequest>>,
     now: Instant,
 ) -> Result<SqlImportResponse, Failure> {
-    let admitted = imports.admit()?;
+    let caller = caller_of(request.extensions());
+    let admitted = imports.admit_for(&caller)?;
     // Receiving a file takes longer than a normal request. If the client sets no timeout, use the maximum deadline.
     let stated = edge.deadlines.stated(now, request.metadata())?;
     let deadline = stated.unwrap_or(now + edge.deadlines.longest);
     let mut messages = request.into_inner();
-    let gathered = tokio::time::timeout_at(deadline, gather(edge, &mut messages)).await;
+    let gathered = tokio::time::timeout_at(deadline, gather(edge, &caller, &mut messages)).await;
     let late = || Failure::new(Reason::DeadlineExceeded, "the file did not arrive before the deadline");
     let (database, file, migration) = gathered.map_err(|_| late())??;
     // If the client disconnects, this future is dropped. A separate task therefore stores the database, so that it is stored completely or
@@ -29,7 +33,7 @@ pub(super) async fn run(
     let node = Arc::clone(&edge.node);
     let storing = tokio::spawn(async move {
         let _admitted = admitted;
-        node.import_database(database, file, migration, deadline).await
+        node.import_database(&caller, database, file, migration, deadline).await
     });
     let size_bytes = storing.await.map_err(|error| Failure::internal(format!("an import: {error}")))??;
     Ok(SqlImportResponse { size_bytes })
@@ -37,6 +41,7 @@ pub(super) async fn run(
 
 async fn gather(
     edge: &Edge,
+    caller: &Caller,
     messages: &mut Streaming<SqlImportRequest>,
 ) -> Result<(cirrus_proto::v1::SqlDatabase, Vec<u8>, u64), Failure> {
     let limit = edge.node.sql_limits().database_bytes;
@@ -48,7 +53,8 @@ async fn gather(
     };
     while let Some(message) = messages.message().await.map_err(broken)? {
         if let Some(named) = message.database {
-            cirrus_engine::named_database(Some(&named))?;
+            let resource = needs::database(Some(&named))?;
+            edge.gate.rights().check(caller, |check| check(Action::Write, resource))?;
             migration = message.migration;
             if database.replace(named).is_some() {
                 return Err(Failure::invalid_field("database", "belongs in the first message only"));

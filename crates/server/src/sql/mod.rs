@@ -9,6 +9,7 @@ mod query_stream;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_access::{Action, Resource};
 use cirrus_cluster::Routed;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{SqlExecute, command, query, query_result, reply};
@@ -167,7 +168,7 @@ impl SqlService {
         if let Some(id) = &request.request_id {
             cirrus_engine::sessions::check_request_id(id)?;
         }
-        let removed = self.edge.node.remove_database(request, arrival.deadline, !arrival.forwarded).await?;
+        let removed = self.edge.remove_database(&arrival.caller, request, arrival.deadline, !arrival.forwarded).await?;
         Ok(Routed { value: SqlRemoveResponse {}, leader_address: removed.leader_address })
     }
 
@@ -177,6 +178,8 @@ impl SqlService {
         request: SqlListRequest,
     ) -> Result<Routed<SqlListResponse>, Failure> {
         check_consistency(request.consistency)?;
-        self.edge.node.list_databases(request, arrival.deadline).await.map(Routed::anywhere)
+        let databases = Resource::Databases(request.dbname.as_deref());
+        self.edge.gate.rights().check(&arrival.caller, |check| check(Action::Read, databases))?;
+        self.edge.node.list_databases(Some(&arrival.caller), request, arrival.deadline).await.map(Routed::anywhere)
     }
 }

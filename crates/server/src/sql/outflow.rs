@@ -5,7 +5,9 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_access::{Action, needs};
 use cirrus_cluster::Route;
+use cirrus_evaluator::Claim;
 use cirrus_proto::v1::sql_client::SqlClient;
 use cirrus_proto::v1::{ReadConsistency, SqlDatabase};
 use cirrus_proto::{Failure, Reason};
@@ -21,6 +23,7 @@ use crate::admission::{Admission, Admitted};
 use crate::edge::{Edge, check_consistency, code_of, is_forwarded};
 use crate::observation::Rpc;
 use crate::peers::Peers;
+use crate::security::caller_of;
 
 /// Maximum number of messages that wait for the client.
 const MESSAGES_AHEAD: usize = 2;
@@ -179,7 +182,8 @@ impl Outflows {
     }
 
     async fn prepare<R: Streamed>(&self, request: Request<R>, now: Instant) -> Result<Stream<R::Message>, Failure> {
-        let admitted = self.admission.admit()?;
+        let caller = caller_of(request.extensions());
+        let admitted = self.admission.admit_for(&caller)?;
         let edge = &self.edge;
         let (metadata, _, request) = request.into_parts();
         // As long as the stream is open, it keeps a snapshot of the shard's state. If the client sets no timeout, the stream therefore ends
@@ -188,17 +192,25 @@ impl Outflows {
         check_consistency(request.consistency())?;
         request.check(edge)?;
         let consistency = ReadConsistency::try_from(request.consistency()).unwrap_or_default();
-        let user = &cirrus_engine::named_database(request.database())?.user;
-        let readable = edge.node.readable(user, consistency, deadline, !is_forwarded(&metadata)).await?;
+        let (rights, resource) = (edge.gate.rights(), needs::database(request.database())?);
+        rights.check(&caller, |check| check(Action::Read, resource))?;
+        let user = cirrus_engine::named_database(request.database())?.user.clone();
+        let readable = edge.node.readable(&user, consistency, deadline, !is_forwarded(&metadata)).await?;
         let (outflow, stream) = Outflow::new(R::WHAT, deadline, self.idle, admitted);
         match readable {
             Route::Here(shard) => {
-                let edge = Arc::clone(edge);
-                threads::spawn_blocking(move || request.make(&edge, &shard, outflow));
+                let policy = rights.for_read(&shard, consistency, deadline).await?;
+                rights.check_again(&policy, &caller, |check| check(Action::Read, resource))?;
+                let (edge, shares) = (Arc::clone(edge), edge.node.evaluators().shares().clone());
+                let running = shares.enter(Claim::of_caller(Some(&caller), &user), &policy, deadline).await?;
+                threads::spawn_blocking(move || {
+                    shares.measure(Claim::of_caller(Some(&caller), &user), || request.make(&edge, &shard, outflow));
+                    drop(running);
+                });
             }
             Route::Leader(address) => {
                 let leader = SqlClient::new(self.peers.channel(&address)?);
-                let mut forwarded = edge.node.forwarded(request);
+                let mut forwarded = edge.node.forwarded(&caller, request);
                 forwarded.set_timeout(deadline.saturating_duration_since(Instant::now()));
                 let relayed = R::ask(leader, forwarded).await;
                 tokio::spawn(outflow.relay(relayed.map_err(|status| broken(R::WHAT, &status))?.into_inner()));

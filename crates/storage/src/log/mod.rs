@@ -47,6 +47,7 @@ use parking_lot::{Mutex, RwLock};
 
 pub use entry::EncodedEntry;
 pub use queue::Done;
+pub use record::fuzz_record;
 pub use shard::ShardLog;
 pub use tail::LogState;
 

@@ -201,6 +201,18 @@ fn padded(bytes: usize) -> usize {
     bytes.next_multiple_of(SECTOR_BYTES)
 }
 
+/// A fuzz target (crates/fuzz).
+#[doc(hidden)]
+pub fn fuzz_record(bytes: &[u8]) {
+    let mut file = [&MAGIC[..], &[0; 12], bytes].concat();
+    let crc = crc32c::crc32c(&file[CHECKED_FROM..]);
+    file[4..8].copy_from_slice(&crc.to_le_bytes());
+    let payload =
+        IntactRecord::parse(&file.into(), 0, 0).map_or(Bytes::copy_from_slice(bytes), |record| record.payload);
+    drop((LogRecord::decode(payload.clone()), crate::unseal::<LogOwner>(bytes)));
+    drop(EncodedEntry { term: 1, index: 1, bytes: payload }.decode());
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cirrus_encryption::Keys;
 use cirrus_proto::internal::v1::Table;
 
 use super::store::{self, InMemory, StoreSnapshot};
@@ -15,6 +16,11 @@ use crate::StorageError;
 pub type Visit<'call> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'call;
 
 impl ShardState {
+    /// Returns the keys for the state's sealed values.
+    pub fn keys(&self) -> &Keys {
+        &self.resources.keys
+    }
+
     /// Returns the value of a key.
     ///
     /// # Errors

@@ -319,7 +319,7 @@ async fn start() -> Arc<World> {
 
 /// Connects through the first node only. The client must learn the addresses of the other nodes from it.
 async fn connect(world: &World) -> CirrusDriver {
-    CirrusDriver::connect(&world.addresses[..1], 2, Duration::from_secs(10)).await.unwrap()
+    CirrusDriver::connect(&world.addresses[..1], &Default::default(), 2, Duration::from_secs(10)).await.unwrap()
 }
 
 fn key(number: usize) -> Bytes {
@@ -413,6 +413,7 @@ async fn a_broken_stream_fails_what_was_on_it_and_the_next_request_opens_another
 async fn measure(world: &World, operation: Operation, mode: Mode) -> Report {
     let target = Target { system: System::Cirrus, endpoints: world.addresses.clone() };
     let args = KvArgs {
+        credentials: Default::default(),
         operation,
         clients: 4,
         seconds: 0.3,

@@ -116,6 +116,7 @@ async fn a_target_that_is_not_there_is_reported_after_the_patience() {
 
 fn arguments(operation: Operation, address: &str) -> KvArgs {
     KvArgs {
+        credentials: Default::default(),
         operation,
         clients: 4,
         seconds: 0.3,

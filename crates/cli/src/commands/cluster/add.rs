@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use cirrus_client::v1::{AddNodeRequest, AddNodeResponse, NodeState};
+use cirrus_client::v1::{AddNodeRequest, AddNodeResponse, InviteNodeRequest, NodeState};
 
 use super::plan::Change;
 use crate::arguments::{AddArgs, Format, Global};
@@ -20,7 +20,26 @@ pub(super) async fn run(global: &Global, AddArgs { address, zone, options }: Add
     if has_joined && global.output == Format::Table {
         output::line(format!("Node {} already runs at {}.", added.node_id, request.address))?;
     }
-    let command = (!has_joined).then(|| command_line(&request, &added));
+    let mut command = (!has_joined).then(|| command_line(&request, &added));
+    if let Some(command) = &mut command {
+        *command += &match global.credentials {
+            None if command.contains("--listen 0.0.0.0") || command.contains("--listen [::]") => {
+                " --insecure".to_owned()
+            }
+            None => String::new(),
+            Some(_) if options.dry_run => " --invitation INVITATION".to_owned(),
+            Some(_) => match client.invite_node(InviteNodeRequest { node_id: added.node_id, ttl_ms: 0 }).await {
+                Ok(invited) => format!(" --invitation {}", invited.invitation),
+                Err(error) => {
+                    output::explain(format!(
+                        "The node needs a certificate, and there is no invitation for it: {}",
+                        error.message
+                    ));
+                    " --tls-dir DIR".to_owned()
+                }
+            },
+        };
+    }
     let change =
         Change { node_id: added.node_id, goal: Some(NodeState::Active), plan: added.plan.unwrap_or_default(), command };
     change.follow(global, &client, options).await

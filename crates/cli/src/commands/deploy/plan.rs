@@ -79,7 +79,7 @@ pub(super) fn plan(local: &[LocalLibrary], active: &[Library]) -> Vec<Planned> {
 }
 
 fn sha256(source: &[u8]) -> String {
-    Sha256::digest(source).iter().map(|byte| format!("{byte:02x}")).collect()
+    cirrus_proto::hex(&Sha256::digest(source))
 }
 
 #[cfg(test)]

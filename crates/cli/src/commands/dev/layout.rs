@@ -19,6 +19,13 @@ pub(crate) struct NodePlan {
     join: Vec<String>,
     shards: Option<u32>,
     worker_threads: usize,
+    tls_dir: Option<PathBuf>,
+    encrypts: bool,
+}
+
+/// Returns the directory with the certificates of a secure cluster.
+pub(crate) fn certificates(args: &DevArgs) -> PathBuf {
+    args.data_dir.join("certs")
 }
 
 impl NodePlan {
@@ -35,6 +42,8 @@ impl NodePlan {
                     log: directory.join("node.log"),
                     directory,
                     join: (1..=args.nodes).map(|number| address(args.base_port + number)).collect(),
+                    tls_dir: args.secure.then(|| certificates(args).join(format!("node-{number}"))),
+                    encrypts: args.encrypt,
                     shards: args.shards,
                     worker_threads: worker_threads(processors / usize::from(args.nodes)),
                 }
@@ -55,6 +64,12 @@ impl NodePlan {
         if let Some(shards) = self.shards {
             flag("--shards", shards.to_string().into());
         }
+        if let Some(directory) = &self.tls_dir {
+            flag("--tls-dir", directory.into());
+        }
+        if self.encrypts {
+            flag("--key-dir", self.directory.join("keys").into());
+        }
         flag("--worker-threads", self.worker_threads.to_string().into());
         flag("--scheduling", "batch".into());
         arguments
@@ -67,7 +82,15 @@ mod tests {
 
     #[test]
     fn ports_directories_and_flags_are_those_that_scripts_rely_on() {
-        let args = DevArgs { nodes: 3, data_dir: "/d".into(), base_port: 7200, shards: Some(4), ready_timeout_ms: 1 };
+        let args = DevArgs {
+            nodes: 3,
+            data_dir: "/d".into(),
+            base_port: 7200,
+            shards: Some(4),
+            secure: false,
+            encrypt: false,
+            ready_timeout_ms: 1,
+        };
         let nodes = NodePlan::all(&args, 16);
         assert_eq!(nodes.len(), 3);
         assert_eq!((nodes[0].address.as_str(), nodes[0].http_address.as_str()), ("127.0.0.1:7201", "127.0.0.1:7281"));

@@ -14,6 +14,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use cirrus_client::Credentials;
 use cirrus_proto::counted;
 use serde_json::json;
 
@@ -29,7 +30,8 @@ use crate::scheduling::processors;
 /// Number of lines to show from the end of a failed node's log.
 const LOG_LINES: usize = 10;
 
-pub(crate) async fn run(args: DevArgs, format: Format) -> Outcome {
+pub(crate) async fn run(mut args: DevArgs, format: Format) -> Outcome {
+    let credentials = prepare_security(&mut args)?;
     let plans = NodePlan::all(&args, processors());
     check_ports(&plans)?;
     let mut signals = StopSignals::listen()?;
@@ -39,9 +41,9 @@ pub(crate) async fn run(args: DevArgs, format: Format) -> Outcome {
 
     let limit = Duration::from_millis(args.ready_timeout_ms);
     let unready = tokio::select! {
-        ready = tokio::time::timeout(limit, readiness::wait(&plans)) => match ready {
+        ready = tokio::time::timeout(limit, readiness::wait(&plans, &credentials)) => match ready {
             Ok(shards) => {
-                announce(&plans, &pids, shards, format)?;
+                announce(&plans, &pids, shards, credentials.directory.as_deref(), format)?;
                 None
             }
             Err(_) => Some(CommandError::local(format!(
@@ -79,6 +81,28 @@ pub(crate) async fn run(args: DevArgs, format: Format) -> Outcome {
     }
 }
 
+/// Creates the certificates of a new secure cluster. A cluster that is resumed stays as it was. Returns the administrator's credentials.
+fn prepare_security(args: &mut DevArgs) -> Result<Credentials, CommandError> {
+    let (certificates, first_node) = (layout::certificates(args), args.data_dir.join("node-1"));
+    args.encrypt |= first_node.join("keys").exists();
+    if args.secure && !certificates.exists() {
+        if first_node.join("data").exists() {
+            return Err(CommandError::local(format!(
+                "{} has a cluster without TLS: name another --data-dir",
+                args.data_dir.display()
+            )));
+        }
+        super::security::certificates::create(&certificates, args.nodes.into(), None)?;
+    }
+    args.secure = certificates.exists();
+    Ok(match args.secure {
+        true => {
+            Credentials { directory: Some(std::path::absolute(certificates.join("admin"))?), ..Credentials::default() }
+        }
+        false => Credentials { directory: None, ..Credentials::from_environment() },
+    })
+}
+
 /// Checks that all ports are free, since an error is easier to understand here than in a node's log.
 fn check_ports(plans: &[NodePlan]) -> Result<(), CommandError> {
     for plan in plans {
@@ -91,7 +115,13 @@ fn check_ports(plans: &[NodePlan]) -> Result<(), CommandError> {
     Ok(())
 }
 
-fn announce(plans: &[NodePlan], pids: &[u32], shards: u32, format: Format) -> std::io::Result<()> {
+fn announce(
+    plans: &[NodePlan],
+    pids: &[u32],
+    shards: u32,
+    admin: Option<&Path>,
+    format: Format,
+) -> std::io::Result<()> {
     let endpoints: Vec<&str> = plans.iter().map(|plan| plan.address.as_str()).collect();
     match format {
         Format::Json => {
@@ -105,7 +135,9 @@ fn announce(plans: &[NodePlan], pids: &[u32], shards: u32, format: Format) -> st
                 })
             });
             let nodes: Vec<_> = nodes.collect();
-            output::json(&json!({ "ready": true, "shards": shards, "endpoints": endpoints, "nodes": nodes }))
+            output::json(
+                &json!({ "ready": true, "shards": shards, "endpoints": endpoints, "credentials": admin, "nodes": nodes }),
+            )
         }
         Format::Table => {
             let mut table = output::table(["NODE", "ADDRESS", "HTTP", "PID", "LOG"]);
@@ -114,7 +146,8 @@ fn announce(plans: &[NodePlan], pids: &[u32], shards: u32, format: Format) -> st
                 table.add_row([&node_id, &plan.address, &plan.http_address, &pid.to_string(), &log]);
             }
             output::print_table(&table)?;
-            output::line(format!("\nexport CIRRUS_ENDPOINTS={}\n", endpoints.join(",")))?;
+            let credentials = admin.map(|admin| format!(" CIRRUS_CREDENTIALS={}", admin.display())).unwrap_or_default();
+            output::line(format!("\nexport CIRRUS_ENDPOINTS={}{credentials}\n", endpoints.join(",")))?;
             output::line(format!(
                 "ready: {}, {}; Ctrl-C stops the cluster",
                 counted(plans.len(), "node"),

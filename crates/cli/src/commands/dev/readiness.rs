@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cirrus_client::v1::StatusResponse;
-use cirrus_client::{Client, ClientConfig};
+use cirrus_client::{Client, ClientConfig, Credentials};
 use cirrus_proto::counted;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -15,13 +15,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const VOTERS: usize = 3;
 
 /// Waits until the cluster is ready, without a time limit. A progress line shows what is missing. Returns the number of data shards.
-pub(crate) async fn wait(nodes: &[NodePlan]) -> u32 {
+pub(crate) async fn wait(nodes: &[NodePlan], credentials: &Credentials) -> u32 {
     let progress = ProgressBar::new_spinner()
         .with_style(ProgressStyle::default_spinner())
         .with_message(format!("starting {}", counted(nodes.len(), "node")));
     progress.enable_steady_tick(Duration::from_millis(100));
     let shards = loop {
-        match look(nodes).await {
+        match look(nodes, credentials).await {
             Ok(shards) => break shards,
             Err(missing) => progress.set_message(missing),
         }
@@ -32,13 +32,16 @@ pub(crate) async fn wait(nodes: &[NodePlan]) -> u32 {
 }
 
 /// Returns the number of data shards if the cluster is ready. Otherwise, the error says what is missing.
-async fn look(nodes: &[NodePlan]) -> Result<u32, String> {
+async fn look(nodes: &[NodePlan], credentials: &Credentials) -> Result<u32, String> {
     let config = ClientConfig {
         timeout: Duration::from_secs(1),
         connect_timeout: Duration::from_millis(500),
         ..ClientConfig::new(nodes.iter().map(|node| node.address.clone()))
     };
-    let client = Client::connect(config).await.map_err(|_| "no node answers yet".to_owned())?;
+    let config = config.with_credentials(credentials).map_err(|error| error.message)?;
+    let client = Client::connect(config)
+        .await
+        .map_err(|error| error.failure.map_or("no node answers yet".to_owned(), |failure| failure.message))?;
     let mut members = Vec::new();
     for node in nodes {
         match client.status_of(&node.address).await {
@@ -68,6 +71,9 @@ fn missing(status: &StatusResponse, nodes: usize) -> Result<u32, String> {
     let voters = nodes.min(VOTERS);
     if let Some(shard) = status.shards.iter().find(|shard| shard.voters.len() < voters) {
         return Err(format!("shard {} has {} of {voters} voters", shard.shard_id, shard.voters.len()));
+    }
+    if !status.not_ready.is_empty() {
+        return Err(status.not_ready.clone());
     }
     Ok(status.shards.len() as u32 - 1)
 }

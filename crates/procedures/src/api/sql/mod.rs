@@ -66,7 +66,7 @@ fn run(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], read_only: b
     if access.trace.is_some() {
         access.described = Some(request::description(&database, &statements));
     }
-    access.scope.check_user(&database.user)?;
+    access.scope.check_database(&database, !read_only)?;
     if !read_only && access.transaction.is_read_only() {
         let problem = "a read-only procedure cannot change databases; sql.query reads them";
         return Err(Failure::new(Reason::ReadOnly, problem).into());

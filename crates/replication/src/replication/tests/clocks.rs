@@ -11,11 +11,11 @@ const HOUR_MS: u64 = 60 * 60 * 1000;
 
 fn put_for(key: &'static str, ttl_ms: u64) -> Command {
     let request = PutRequest { key: key.into(), value: "1".into(), ttl_ms, ..PutRequest::default() };
-    Command { kind: Some(Kind::Put(request)) }
+    Command::own(Kind::Put(request))
 }
 
 fn sweep() -> Command {
-    Command { kind: Some(Kind::SweepExpired(pb::SweepExpired { limit: 100 })) }
+    Command::own(Kind::SweepExpired(pb::SweepExpired { limit: 100 }))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -50,7 +50,7 @@ async fn a_value_that_an_answer_called_expired_never_comes_back() {
     // This command only reads: its condition does not hold, since the value has expired according to the clock of node 2.
     let condition = Some(WriteCondition { kind: Some(write_condition::Kind::IfPresent(true)) });
     let request = PutRequest { key: "key".into(), value: "2".into(), condition, ..PutRequest::default() };
-    let command = Command { kind: Some(Kind::Put(request)) };
+    let command = Command::own(Kind::Put(request));
     let read = cluster.on_leader("read", async |shard| shard.execute(command.clone(), soon()).await).await;
     assert!(matches!(&read.reply.kind, Some(reply::Kind::Put(response)) if !response.applied), "{read:?}");
     cluster.transfer_to(1).await;

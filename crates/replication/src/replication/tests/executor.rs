@@ -123,8 +123,12 @@ async fn what_a_shard_requires_of_the_catalog_is_kept_without_other_effects() {
     let node = TestNode::lead_alone(Settings::default()).await;
     let shard = node.shard();
     for (asked, expected) in [(7, 7), (5, 7), (9, 9)] {
-        let kind = pb::command::Kind::RequireCatalog(pb::RequireCatalog { catalog_index: asked, slots: None });
-        shard.execute(pb::Command { kind: Some(kind) }, soon()).await.unwrap();
+        let kind = pb::command::Kind::RequireCatalog(pb::RequireCatalog {
+            security: false,
+            catalog_index: asked,
+            slots: None,
+        });
+        shard.execute(pb::Command::own(kind), soon()).await.unwrap();
         let kept = ShardHead::load(&shard.view()).unwrap();
         assert_eq!(kept.catalog_index, expected, "a later leader must know it");
     }
@@ -249,7 +253,7 @@ async fn a_command_that_needs_the_disk_leaves_the_runtimes_thread() {
     let node = TestNode::lead_alone(Settings::default()).await;
     // A put reads the old value only if the shard has values that expire.
     let first = PutRequest { key: QUICK.into(), value: "first".into(), ttl_ms: 3_600_000, ..PutRequest::default() };
-    node.shard().execute(pb::Command { kind: Some(pb::command::Kind::Put(first)) }, soon()).await.unwrap();
+    node.shard().execute(pb::Command::own(pb::command::Kind::Put(first)), soon()).await.unwrap();
     assert_eq!(node.evaluations.begun(), 1, "everything is in memory");
     node.shard().state().flush().unwrap();
     let node = node.crash_and_restart().await;

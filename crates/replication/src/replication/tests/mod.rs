@@ -41,7 +41,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{MakeEvaluator, Replication, ReplicationConfig, WantedReplica};
-use crate::evaluation::{Evaluated, Evaluator, Place, Stopped};
+use crate::evaluator::{Evaluated, Evaluator, Place, Stopped};
 use crate::mailbox::Executed;
 use crate::node::Node;
 use crate::shard::Shard;
@@ -68,12 +68,12 @@ fn soon() -> Instant {
 
 fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Command {
     let request = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
-    Command { kind: Some(Kind::Put(request)) }
+    Command::own(Kind::Put(request))
 }
 
 fn increment(key: &'static str) -> Command {
     let request = IncrementRequest { key: key.into(), delta: 1, ..IncrementRequest::default() };
-    Command { kind: Some(Kind::Increment(request)) }
+    Command::own(Kind::Increment(request))
 }
 
 fn incremented(executed: &Executed) -> i64 {
@@ -281,6 +281,7 @@ impl TestNode {
             false => Ok(()),
         });
         let config = ReplicationConfig {
+            keys: Default::default(),
             node_id: id,
             address: gateway.address(),
             http_address: String::new(),
@@ -338,7 +339,7 @@ impl TestNode {
                 open.spawn(async move {
                     let mut first = [1];
                     match stream.peek(&mut first).await {
-                        Ok(1) if first == [LINK_FIRST_BYTE] => links.serve_link(stream).await,
+                        Ok(1) if first == [LINK_FIRST_BYTE] => links.serve_link(stream, None).await,
                         Ok(_) => drop(requests.send(Ok::<_, std::io::Error>(stream)).await),
                         // The test has closed the gateway.
                         Err(_) => {}

@@ -27,7 +27,7 @@ impl NodeRpc for NodeService {
         &self,
         request: Request<Streaming<pb::SnapshotChunk>>,
     ) -> Result<Response<pb::InstallSnapshotResponse>, Status> {
-        self.0.serve_snapshot(request.into_inner()).await.map(Response::new)
+        self.0.serve_snapshot(request.into_inner(), None).await.map(Response::new)
     }
 
     async fn execute(&self, _: Request<pb::ExecuteRequest>) -> Result<Response<pb::ExecuteResponse>, Status> {

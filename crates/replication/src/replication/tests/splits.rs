@@ -21,7 +21,7 @@ const STAYS: &str = "bar";
 const MOVES: &str = "foo";
 
 fn split() -> Command {
-    Command { kind: Some(Kind::SplitShard(SplitShard { new_shard_id: 2, slots: Some(SlotRange::ALL) })) }
+    Command::own(Kind::SplitShard(SplitShard { new_shard_id: 2, slots: Some(SlotRange::ALL) }))
 }
 
 #[tokio::test(flavor = "multi_thread")]

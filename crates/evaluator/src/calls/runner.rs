@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use cirrus_engine::Transaction;
 use cirrus_engine::schedules::{Tick, call_at};
-use cirrus_procedures::{Arguments, CallControl, CallOutcome, CallResult, Invocation, Runtime, ShardScope, Trace};
+use cirrus_procedures::{
+    Arguments, CallControl, CallOutcome, CallResult, Invocation, KeyScope, Runtime, ShardScope, Trace,
+};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::ProcedureName;
+use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
     CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, ProcedureDeclaration, Schedule,
 };
@@ -16,17 +19,20 @@ use cirrus_replication::{Place, Stopped};
 use cirrus_sql::changed_databases;
 use tokio::time::Instant;
 
-use super::log_book::{CallerLines, LogBook};
+use super::library_scope::LibraryScope;
+use super::log_book::{LogBook, RunnerLines};
 use super::quick_procedures::QuickProcedures;
 use crate::call_metrics::{CallMetrics, KnownProcedures};
 use crate::catalog::{CATALOG_WAIT, CatalogHandle, Found};
 use crate::databases::{CallDatabases, SqlCommands, database_message};
 use crate::governor::{Governor, is_refusal};
+use crate::rights::Rights;
+use crate::shares::{Shares, StoredBytes};
 
 /// A call that was expected to be quick, and therefore runs on a shared thread, is stopped after this time.
 const SHARED_TIME: Duration = Duration::from_millis(2);
 
-/// The settings and state that all [`Caller`]s of a node share.
+/// The settings and state that all [`CallRunner`]s of a node share.
 #[derive(Clone)]
 pub(crate) struct Calling {
     pub(crate) limits: Limits,
@@ -34,28 +40,33 @@ pub(crate) struct Calling {
     pub(crate) procedures: Arc<KnownProcedures>,
     pub(crate) governor: Arc<Governor>,
     pub(crate) log_book: Arc<LogBook>,
+    pub(crate) rights: Arc<Rights>,
+    pub(crate) shares: Arc<Shares>,
+    pub(crate) stored: Arc<StoredBytes>,
 }
 
 /// A Luau runtime, together with everything that its calls need except the shard's data.
-pub(crate) struct Caller {
+pub(crate) struct CallRunner {
     shard_id: u32,
     runtime: Runtime,
-    lines: Arc<CallerLines>,
+    lines: Arc<RunnerLines>,
     catalog: Arc<CatalogHandle>,
     governor: Arc<Governor>,
+    rights: Arc<Rights>,
     metrics: CallMetrics,
     quick: QuickProcedures,
 }
 
-impl Caller {
+impl CallRunner {
     pub(crate) fn new(shard_id: u32, calling: &Calling) -> Self {
         let lines = calling.log_book.lines(shard_id);
-        Caller {
+        CallRunner {
             shard_id,
             runtime: Runtime::new(calling.limits, rand::random()).with_log(lines.clone()),
             lines,
             catalog: calling.catalog.clone(),
             governor: calling.governor.clone(),
+            rights: calling.rights.clone(),
             metrics: CallMetrics::new(calling.procedures.clone()),
             quick: QuickProcedures::default(),
         }
@@ -236,6 +247,15 @@ impl Caller {
         let scope =
             ShardScope::new(self.shard_id, self.catalog.slots_of(self.shard_id, transaction.head())?, &request.key);
         let ProcedureName { library, function, .. } = chosen.procedure;
+        let policy = self.rights.policy();
+        let confined = policy.is_enforced().then(|| LibraryScope {
+            shard: scope,
+            rights: &self.rights,
+            policy: &policy,
+            library: (library, chosen.declaration().is_some_and(|declaration| declaration.reaches_shard)),
+            users: [&request.key].into_iter().chain(&request.more_keys).map(|key| routing_key(key)).collect(),
+        });
+        let scope = confined.as_ref().map_or(&scope as &dyn KeyScope, |confined| confined);
         let invocation = Invocation {
             library: &runnable.source,
             required: &runnable.required,
@@ -255,7 +275,7 @@ impl Caller {
         let began = Instant::now();
         let permit = self.governor.begin(chosen.found.called(function), began)?;
         let mut databases = CallDatabases::new(sql);
-        let outcome = self.runtime.call(invocation, transaction, &scope, Some(&mut databases));
+        let outcome = self.runtime.call(invocation, transaction, scope, Some(&mut databases));
         let (took, cpu) = (began.elapsed(), self.runtime.cpu_of_last_call());
         // On a shared thread, a read that needs the disk fails with INTERNAL.
         let needs_thread = |failure: &Failure| matches!(failure.reason, Reason::CallTimeout | Reason::Internal);

@@ -1,0 +1,189 @@
+//! Changes to the catalog's record of roles, accounts and quotas. Repeating a change does no harm.
+
+use cirrus_proto::internal::v1::{StoredAccess, StoredAccount};
+use cirrus_proto::name::is_name;
+use cirrus_proto::v1::change_access_request::Change;
+use cirrus_proto::v1::{Quota, Role, SetAccount};
+use cirrus_proto::{Failure, Reason};
+use prost::Message as _;
+
+use crate::policy::BUILT_IN;
+use crate::{ADMINISTRATOR, Policy, Rule, token};
+
+/// Every node keeps the whole record in memory, and each change replicates it.
+const RECORD_BYTES_MAX: usize = 2 << 20;
+const NAME_BYTES_MAX: usize = 64;
+/// These limit the work for one decision.
+const RULES_MAX: usize = 100;
+pub(crate) const ROLES_MAX: usize = 32;
+const USER_BYTES_MAX: usize = 4096;
+/// The epoch of the first administrator, which `cirrus cert init` writes into its certificate.
+pub const FIRST_EPOCH: u64 = 1;
+
+fn refused(text: impl Into<String>) -> Failure {
+    Failure::new(Reason::ChangeRefused, text)
+}
+
+/// Returns the record after a change. The password in `SetAccount` must already be a hash.
+///
+/// # Errors
+/// INVALID_FIELD; CHANGE_REFUSED, for example if no administrator would be left.
+pub fn apply(before: &Policy, change: &Change, now_ms: u64) -> Result<StoredAccess, Failure> {
+    let mut access = before.stored().clone();
+    access.version = access.version.max(FIRST_EPOCH) + 1;
+    access.revoked_tokens.retain(|_, expired_by_ms| *expired_by_ms > now_ms);
+    match change {
+        Change::SetRole(role) => drop(access.roles.insert(role.name.clone(), checked_role(role)?)),
+        Change::DeleteRole(name) => delete_role(&mut access, name)?,
+        Change::SetAccount(account) => set_account(&mut access, account)?,
+        Change::DeleteAccount(name) => drop(access.accounts.remove(name).ok_or_else(|| no_account(name))?),
+        Change::RevokeAccount(name) => {
+            access.accounts.get_mut(name).ok_or_else(|| no_account(name))?.epoch = access.version
+        }
+        // Twice the longest life leaves room for wrong clocks.
+        Change::RevokeToken(id) => drop(access.revoked_tokens.insert(*id, now_ms + 2 * token::TTL_MAX_MS)),
+        Change::SetLibrary(library) if !is_name(&library.library) => {
+            return Err(Failure::invalid_field("library", "is no library's name"));
+        }
+        Change::SetLibrary(library) if library.roles.is_empty() => drop(access.libraries.remove(&library.library)),
+        Change::SetLibrary(library) => {
+            check_roles(&access, &library.roles)?;
+            access.libraries.insert(library.library.clone(), library.clone());
+        }
+        Change::SetQuota(quota) => set_quota(&mut access, quota)?,
+    }
+    let bytes = access.encoded_len();
+    if bytes > RECORD_BYTES_MAX && bytes > before.stored().encoded_len() + 1 {
+        return Err(Failure::too_large(
+            Reason::ChangeRefused,
+            "the record of roles and accounts",
+            bytes,
+            RECORD_BYTES_MAX,
+        ));
+    }
+    if before.is_enforced() && !Policy::new(access.clone())?.is_enforced() {
+        return Err(refused(
+            "this would leave the cluster without an administrator, an account with the right \"access\"",
+        ));
+    }
+    Ok(access)
+}
+
+/// Describes a change for the audit log, without any password.
+pub fn describe(change: &Change) -> String {
+    match change {
+        Change::SetRole(role) => format!("set role {}: {}", role.name, role.rules.join("; ")),
+        Change::DeleteRole(name) => format!("delete role {name}"),
+        Change::SetAccount(SetAccount { name, roles, keep_roles, password }) => {
+            let roles = if *keep_roles { String::new() } else { format!(", roles [{}]", roles.join(",")) };
+            format!("set account {name}{roles}{}", if password.is_some() { ", password" } else { "" })
+        }
+        Change::DeleteAccount(name) => format!("delete account {name}"),
+        Change::RevokeAccount(name) => format!("revoke account {name}"),
+        Change::RevokeToken(id) => format!("revoke token {id:016x}"),
+        Change::SetLibrary(library) => format!("set library {}, roles [{}]", library.library, library.roles.join(",")),
+        Change::SetQuota(quota) => format!("set quota of {}", quota.user.escape_ascii()),
+    }
+}
+
+/// Adds the account that a cluster with TLS begins with.
+pub fn add_first_administrator(access: &mut StoredAccess) {
+    let account = StoredAccount { roles: vec![ADMINISTRATOR.to_owned()], epoch: FIRST_EPOCH, ..Default::default() };
+    access.accounts.insert(ADMINISTRATOR.to_owned(), account);
+    access.version += 1;
+}
+
+/// Adds what a backup has and the cluster lacks. What the cluster has stays, so that a restore locks nobody out.
+pub fn merge(access: &mut StoredAccess, restored: &StoredAccess) {
+    fn add<V: Clone>(own: &mut std::collections::BTreeMap<String, V>, more: &std::collections::BTreeMap<String, V>) {
+        more.iter().for_each(|(name, value)| _ = own.entry(name.clone()).or_insert_with(|| value.clone()));
+    }
+    access.version = access.version.max(restored.version) + 1;
+    add(&mut access.roles, &restored.roles);
+    add(&mut access.accounts, &restored.accounts);
+    add(&mut access.libraries, &restored.libraries);
+    let own: std::collections::HashSet<_> = access.quotas.iter().map(|quota| quota.user.clone()).collect();
+    access.quotas.extend(restored.quotas.iter().filter(|quota| !own.contains(&quota.user)).cloned());
+}
+
+/// Returns the failure for a name that no account has.
+pub fn no_account(name: &str) -> Failure {
+    Failure::invalid_field("account", format!("there is no account {:?}", format!("{name:.64}")))
+}
+
+fn check_name(field: &str, name: &str) -> Result<(), Failure> {
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte));
+    if is_plain && (1..=NAME_BYTES_MAX).contains(&name.len()) {
+        return Ok(());
+    }
+    let problem = format!("must be 1 to {NAME_BYTES_MAX} letters, digits and -_.@, not {:?}", format!("{name:.80}"));
+    Err(Failure::invalid_field(field, problem))
+}
+
+fn is_built_in(name: &str) -> bool {
+    BUILT_IN.iter().any(|(built_in, _)| *built_in == name)
+}
+
+fn check_own_role(name: &str) -> Result<(), Failure> {
+    check_name("role", name)?;
+    if is_built_in(name) { Err(refused(format!("the role {name} is built in, and cannot be changed"))) } else { Ok(()) }
+}
+
+fn checked_role(role: &Role) -> Result<Role, Failure> {
+    check_own_role(&role.name)?;
+    if role.rules.len() > RULES_MAX {
+        return Err(Failure::invalid_field(
+            "rules",
+            format!("{} rules, above the limit of {RULES_MAX}", role.rules.len()),
+        ));
+    }
+    let rules = role.rules.iter().map(|rule| Rule::parse(rule).map(|rule| rule.text)).collect::<Result<_, _>>();
+    Ok(Role { name: role.name.clone(), rules: rules.map_err(|problem| Failure::invalid_field("rules", problem))? })
+}
+
+fn delete_role(access: &mut StoredAccess, name: &String) -> Result<(), Failure> {
+    check_own_role(name)?;
+    check_roles(access, std::slice::from_ref(name))?;
+    let accounts = access.accounts.iter().map(|(holder, account)| ("account", holder, &account.roles));
+    let libraries = access.libraries.iter().map(|(holder, library)| ("library", holder, &library.roles));
+    if let Some((kind, holder, _)) = accounts.chain(libraries).find(|(.., roles)| roles.contains(name)) {
+        return Err(refused(format!("the {kind} {holder} still has the role {name}")));
+    }
+    access.roles.remove(name);
+    Ok(())
+}
+
+fn check_roles(access: &StoredAccess, roles: &[String]) -> Result<(), Failure> {
+    if roles.len() > ROLES_MAX {
+        return Err(Failure::invalid_field("roles", format!("{} roles, above the limit of {ROLES_MAX}", roles.len())));
+    }
+    match roles.iter().find(|role| !is_built_in(role) && !access.roles.contains_key(*role)) {
+        Some(role) => Err(Failure::invalid_field("roles", format!("there is no role {:?}", format!("{role:.64}")))),
+        None => Ok(()),
+    }
+}
+
+fn set_account(access: &mut StoredAccess, wanted: &SetAccount) -> Result<(), Failure> {
+    check_name("account", &wanted.name)?;
+    check_roles(access, &wanted.roles)?;
+    let epoch = access.version;
+    let account = access.accounts.entry(wanted.name.clone()).or_insert(StoredAccount { epoch, ..Default::default() });
+    if !wanted.keep_roles {
+        account.roles.clone_from(&wanted.roles);
+    }
+    if let Some(hash) = &wanted.password {
+        (account.password_hash, account.password_epoch) = (hash.clone(), epoch);
+    }
+    Ok(())
+}
+
+fn set_quota(access: &mut StoredAccess, quota: &Quota) -> Result<(), Failure> {
+    if quota.user.len() > USER_BYTES_MAX {
+        return Err(Failure::too_large(Reason::InvalidField, "user", quota.user.len(), USER_BYTES_MAX));
+    }
+    access.quotas.retain(|other| other.user != quota.user);
+    if *quota != (Quota { user: quota.user.clone(), ..Quota::default() }) {
+        access.quotas.push(quota.clone());
+    }
+    Ok(())
+}

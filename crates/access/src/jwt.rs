@@ -1,0 +1,98 @@
+//! Verifies the JSON Web Tokens of an identity provider.
+
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{Caller, CallerKind};
+use jsonwebtoken::jwk::{AlgorithmParameters, Jwk};
+use jsonwebtoken::{DecodingKey, Validation, decode, decode_header};
+use serde_json::Value;
+
+use crate::changes::ROLES_MAX;
+use crate::unauthenticated;
+
+/// The provider's clock may be this far ahead.
+const AHEAD_MAX_MS: u64 = 60_000;
+const NAME_BYTES_MAX: usize = 256;
+
+/// An identity provider.
+#[derive(Clone, Debug, Default)]
+pub struct Provider {
+    /// The value that the claim `iss` must have.
+    pub issuer: String,
+    /// A value that the claim `aud` must have.
+    pub audience: String,
+    /// The claim with the caller's name.
+    pub name_claim: String,
+    /// The claim with the caller's roles; empty if the provider may not state any.
+    pub roles_claim: String,
+    /// The roles that all of the provider's callers have.
+    pub roles: Vec<String>,
+}
+
+/// A provider's public keys, with their ids.
+#[derive(Default)]
+pub struct PublicKeys(Vec<(Option<String>, DecodingKey)>);
+
+impl PublicKeys {
+    /// Reads a JSON Web Key Set. Skips keys of unknown kinds, and shared secrets, which are not public.
+    ///
+    /// # Errors
+    /// If there is no usable key.
+    pub fn parse(json: &[u8]) -> Result<PublicKeys, String> {
+        let set: Value = serde_json::from_slice(json).map_err(|error| format!("no JSON: {error}"))?;
+        let usable = |key: &Value| {
+            let key: Jwk = serde_json::from_value(key.clone()).ok()?;
+            let is_public = !matches!(key.algorithm, AlgorithmParameters::OctetKey(_));
+            Some((key.common.key_id.clone(), DecodingKey::from_jwk(&key).ok().filter(|_| is_public)?))
+        };
+        let keys: Vec<_> = set["keys"].as_array().into_iter().flatten().filter_map(usable).collect();
+        if keys.is_empty() { Err("no RSA, ECDSA or EdDSA key in \"keys\"".to_owned()) } else { Ok(PublicKeys(keys)) }
+    }
+}
+
+impl Provider {
+    /// Returns the caller of a JWT. It may have expired.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED.
+    pub fn verify(&self, keys: &PublicKeys, jwt: &str, now_ms: u64) -> Result<Caller, Failure> {
+        let refused = |problem: &dyn std::fmt::Display| unauthenticated(format!("the JWT is refused: {problem}"));
+        let header = decode_header(jwt).map_err(|_| refused(&"its header is unreadable"))?;
+        // The library refuses an algorithm that does not belong to the key's kind.
+        let mut validation = Validation::new(header.alg);
+        validation.set_issuer(&[&self.issuer]);
+        validation.set_audience(&[&self.audience]);
+        validation.set_required_spec_claims(&["iss", "aud", "exp"]);
+        validation.validate_exp = false;
+        let mut verified = Err(refused(&"the provider has no key with its id"));
+        for (_, key) in keys.0.iter().filter(|(id, _)| header.kid.is_none() || *id == header.kid) {
+            verified = verified.or_else(|_| decode::<Value>(jwt, key, &validation).map_err(|error| refused(&error)));
+        }
+        let claims = verified?.claims;
+        let time_ms = |name: &str| claims[name].as_f64().map(|seconds| (seconds * 1000.0) as u64);
+        if time_ms("nbf").is_some_and(|from_ms| from_ms > now_ms + AHEAD_MAX_MS) {
+            return Err(refused(&"it is not valid yet"));
+        }
+        let name = claims[&self.name_claim].as_str().filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
+        let name =
+            name.ok_or_else(|| refused(&format!("{:?} must have 1 to {NAME_BYTES_MAX} bytes", self.name_claim)))?;
+        let mut roles = self.roles.clone();
+        match claims.get(&self.roles_claim).filter(|_| !self.roles_claim.is_empty()) {
+            Some(Value::Array(stated)) => roles.extend(stated.iter().filter_map(Value::as_str).map(str::to_owned)),
+            Some(Value::String(stated)) => roles.extend(stated.split_whitespace().map(str::to_owned)),
+            _ => {}
+        }
+        // Dropping some roles could drop one that denies.
+        if roles.len() > 4 * ROLES_MAX {
+            return Err(refused(&format!("{} roles, above the limit of {}", roles.len(), 4 * ROLES_MAX)));
+        }
+        // 0 would mean that the caller never expires.
+        let expires_at_ms = time_ms("exp").unwrap_or_default().max(1);
+        Ok(Caller {
+            kind: CallerKind::Jwt.into(),
+            name: name.to_owned().into(),
+            roles,
+            expires_at_ms,
+            ..Caller::default()
+        })
+    }
+}

@@ -1,0 +1,229 @@
+//! The catalog's roles, accounts and quotas, in the form in which decisions are made.
+
+use std::collections::HashMap;
+use std::fmt;
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::{Caller, CallerKind, StoredAccess, StoredAccount};
+use cirrus_proto::v1::{Quota, Role};
+use cirrus_proto::{Failure, Reason, time};
+
+use crate::rule::Variables;
+use crate::{Action, Resource, Rule, unauthenticated};
+
+/// The name of the role that allows everything, and of the account that a secure cluster begins with.
+pub const ADMINISTRATOR: &str = "admin";
+/// The role of a library that has no others.
+const PROCEDURE: &str = "procedure";
+/// The roles that every cluster has.
+pub(crate) const BUILT_IN: [(&str, &str); 2] =
+    [(ADMINISTRATOR, "allow all"), (PROCEDURE, "allow read,write user=$call")];
+
+/// Whether something is allowed, and why.
+#[derive(Clone, Copy, Debug)]
+pub struct Decision<'p> {
+    /// Whether it is allowed.
+    pub allowed: bool,
+    /// The role that decided; empty if none did.
+    role: &'p str,
+    /// The role's rule, or another reason.
+    rule: &'p str,
+}
+
+impl Decision<'_> {
+    const fn because(allowed: bool, reason: &'static str) -> Self {
+        Decision { allowed, role: "", rule: reason }
+    }
+
+    /// Returns the failure for a caller who was denied something.
+    pub fn refusal(&self, who: &str, action: Action, resource: &Resource<'_>) -> Failure {
+        let what = match action.is_administration() {
+            true => format!("lacks the right \"{}\" for", action.name()),
+            false => format!("may not {}", action.name()),
+        };
+        Failure::new(Reason::PermissionDenied, format!("{who} {what} {resource}: {self}"))
+            .with("action", action.name())
+            .with("rule", self)
+    }
+}
+
+impl fmt::Display for Decision<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.role.is_empty() { f.write_str(self.rule) } else { write!(f, "role {}: {}", self.role, self.rule) }
+    }
+}
+
+/// One version of the catalog's record.
+#[derive(Debug)]
+pub struct Policy {
+    stored: StoredAccess,
+    roles: HashMap<String, Vec<Rule>>,
+    quotas: HashMap<Bytes, Quota>,
+    is_enforced: bool,
+    has_byte_quotas: bool,
+}
+
+impl Default for Policy {
+    fn default() -> Self {
+        Policy::new(StoredAccess::default()).expect("the built-in rules are valid")
+    }
+}
+
+impl Policy {
+    /// Reads a record.
+    ///
+    /// # Errors
+    /// INTERNAL if it has a rule that this version does not understand. Ignoring it could allow what it denies.
+    pub fn new(stored: StoredAccess) -> Result<Policy, Failure> {
+        let mut roles = HashMap::new();
+        for Role { name, rules } in all_roles(&stored) {
+            let rules = rules.iter().map(|rule| Rule::parse(rule)).collect::<Result<_, _>>();
+            roles.insert(name, rules.map_err(Failure::internal)?);
+        }
+        let quotas = stored.quotas.iter().map(|quota| (quota.user.clone(), quota.clone())).collect();
+        let has_byte_quotas = stored.quotas.iter().any(|quota| quota.stored_bytes > 0);
+        let mut policy = Policy { stored, roles, quotas, is_enforced: false, has_byte_quotas };
+        let variables = Variables { own: None, of_call: &[] };
+        policy.is_enforced = policy.stored.accounts.values().any(|account| {
+            policy.by_roles(&account.roles, &[], Action::Access, &Resource::Request(""), variables).allowed
+        });
+        Ok(policy)
+    }
+
+    /// Returns the record.
+    pub fn stored(&self) -> &StoredAccess {
+        &self.stored
+    }
+
+    /// Returns all roles, the built-in ones first.
+    pub fn roles(&self) -> Vec<Role> {
+        all_roles(&self.stored).collect()
+    }
+
+    /// Whether rights are checked: whether there is an administrator, which is an account with the right `access`.
+    pub fn is_enforced(&self) -> bool {
+        self.is_enforced
+    }
+
+    /// Returns the quota that applies to a user.
+    pub fn quota(&self, user: &[u8]) -> Option<&Quota> {
+        self.quotas.get(user).or_else(|| self.quotas.get(&b""[..]))
+    }
+
+    /// Whether any quota limits stored bytes.
+    pub fn has_byte_quotas(&self) -> bool {
+        self.has_byte_quotas
+    }
+
+    /// Returns an account.
+    pub fn account(&self, name: &[u8]) -> Option<&StoredAccount> {
+        self.stored.accounts.get(str::from_utf8(name).ok()?)
+    }
+
+    /// Checks that a caller's credentials still count.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED.
+    pub fn check_caller(&self, caller: &Caller, now_ms: impl FnOnce() -> u64) -> Result<(), Failure> {
+        if !self.is_enforced {
+            return Ok(());
+        }
+        let refused = |problem: String| Err(unauthenticated(format!("{}: {problem}", caller.label())));
+        if caller.expires_at_ms != 0 && caller.expires_at_ms <= now_ms() {
+            return refused(format!("the credentials expired at {}", time(caller.expires_at_ms)));
+        }
+        if caller.token_ids.iter().any(|id| self.stored.revoked_tokens.contains_key(id)) {
+            return refused("the token was revoked".to_owned());
+        }
+        if !caller.token_ids.is_empty() && caller.token_key_number < self.stored.oldest_token_key_number {
+            return refused("the token is from before a rotation of the authority".to_owned());
+        }
+        let differs = |stated: u64, stored: u64| stated != 0 && stated != stored;
+        match (caller.kind(), self.account(&caller.name)) {
+            (CallerKind::Unspecified, _) => Err(unauthenticated(
+                "this cluster needs a certificate, a token or a password. For `cirrus`, set CIRRUS_CREDENTIALS or CIRRUS_TOKEN",
+            )),
+            (CallerKind::Account, None) => refused("there is no such account".to_owned()),
+            (CallerKind::Account, Some(account)) if differs(caller.epoch, account.epoch) => {
+                refused("the credentials were revoked".to_owned())
+            }
+            (CallerKind::Account, Some(account)) if differs(caller.password_epoch, account.password_epoch) => {
+                refused("the password has changed".to_owned())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns a caller's roles.
+    pub fn roles_of<'a>(&'a self, caller: &'a Caller) -> &'a [String] {
+        match caller.kind() {
+            CallerKind::Account => self.account(&caller.name).map_or(&[], |account| &account.roles),
+            CallerKind::Jwt => &caller.roles,
+            CallerKind::Unspecified | CallerKind::Node => &[],
+        }
+    }
+
+    /// Decides for a caller that [`Policy::check_caller`] has accepted.
+    pub fn decide<'p>(&'p self, caller: &'p Caller, action: Action, resource: &Resource<'_>) -> Decision<'p> {
+        let only_reads = action == Action::Read || matches!(resource, Resource::Call { read_only: true, .. });
+        match () {
+            () if !self.is_enforced => {
+                Decision::because(true, "the cluster has no administrator, and checks no rights")
+            }
+            () if caller.kind() == CallerKind::Node => Decision::because(true, "a node may do everything"),
+            () if caller.read_only && !only_reads => Decision::because(false, "the token may only read"),
+            () if !caller.only_user.is_empty() && resource.user() != Some(&caller.only_user) => {
+                Decision::because(false, "the token reaches only one user's data")
+            }
+            () => {
+                let variables = Variables { own: Some(&caller.name), of_call: &[] };
+                self.by_roles(self.roles_of(caller), &caller.only_roles, action, resource, variables)
+            }
+        }
+    }
+
+    /// Decides for a running procedure. `users` are those of the call's keys.
+    pub fn decide_for_library(
+        &self,
+        (library, reaches_shard): (&str, bool),
+        users: &[&[u8]],
+        action: Action,
+        resource: &Resource<'_>,
+    ) -> Decision<'_> {
+        static DEFAULT: std::sync::LazyLock<[String; 1]> = std::sync::LazyLock::new(|| [PROCEDURE.to_owned()]);
+        if !reaches_shard && !resource.user().is_some_and(|user| users.contains(&user)) {
+            let reason = "a call reaches only the users of its keys, unless the function declares \"@reach shard\"";
+            return Decision::because(false, reason);
+        }
+        let roles = self.stored.libraries.get(library).map_or(&DEFAULT[..], |library| &library.roles);
+        self.by_roles(roles, &[], action, resource, Variables { own: None, of_call: users })
+    }
+
+    fn by_roles<'p>(
+        &'p self,
+        roles: &'p [String],
+        only_roles: &[String],
+        action: Action,
+        resource: &Resource<'_>,
+        variables: Variables<'_>,
+    ) -> Decision<'p> {
+        let mut decision = Decision::because(false, "no rule allows it");
+        for role in roles {
+            for rule in self.roles.get(role).into_iter().flatten() {
+                let counts = rule.denies || !decision.allowed && (only_roles.is_empty() || only_roles.contains(role));
+                if counts && rule.applies(action, resource, variables) {
+                    decision = Decision { allowed: !rule.denies, role, rule: &rule.text };
+                    if rule.denies {
+                        return decision;
+                    }
+                }
+            }
+        }
+        decision
+    }
+}
+
+fn all_roles(stored: &StoredAccess) -> impl Iterator<Item = Role> {
+    let built_in = BUILT_IN.map(|(name, rule)| Role { name: name.to_owned(), rules: vec![rule.to_owned()] });
+    built_in.into_iter().chain(stored.roles.values().cloned())
+}

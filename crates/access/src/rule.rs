@@ -1,0 +1,275 @@
+//! Rules: `allow|deny ACTION[,ACTION…] [prefix=P] [user=U] [dbname=D] [procedure=LIBRARY[.FUNCTION]]`. All conditions must hold.
+
+use std::fmt;
+
+use cirrus_proto::name::{ProcedureName, is_name};
+use cirrus_proto::routing::routing_key;
+use percent_encoding::percent_decode_str;
+
+/// Maximum length of a rule, in bytes.
+const RULE_BYTES_MAX: usize = 1024;
+/// Longer keys are cut in messages.
+const SHOWN_BYTES_MAX: usize = 200;
+
+/// What a caller wants to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Read keys and databases, also in the past, and watch them.
+    Read,
+    /// Change keys and databases.
+    Write,
+    /// Call a procedure.
+    Call,
+    /// Manage libraries and schedules, and see their sources, logs and running calls.
+    Upload,
+    /// Manage schemas.
+    Schema,
+    /// Manage nodes, shards and settings.
+    Cluster,
+    /// Back up and restore.
+    Backup,
+    /// Manage roles, accounts, certificates and keys.
+    Access,
+    /// Read the audit log.
+    Audit,
+}
+
+const ACTIONS: [(&str, Action); 9] = [
+    ("read", Action::Read),
+    ("write", Action::Write),
+    ("call", Action::Call),
+    ("upload", Action::Upload),
+    ("schema", Action::Schema),
+    ("cluster", Action::Cluster),
+    ("backup", Action::Backup),
+    ("access", Action::Access),
+    ("audit", Action::Audit),
+];
+/// The bits of the actions that concern data. Only these have conditions.
+const ON_DATA: u16 = 0b111;
+
+impl Action {
+    /// Returns the action with this name.
+    ///
+    /// # Errors
+    /// The message lists all names.
+    pub fn parse(name: &str) -> Result<Action, String> {
+        ACTIONS.iter().find(|(known, _)| *known == name).map(|(_, action)| *action).ok_or_else(|| {
+            format!("{:?} is no action; there are {}", format!("{name:.40}"), ACTIONS.map(|(name, _)| name).join(", "))
+        })
+    }
+
+    /// Returns the name that rules use.
+    pub fn name(self) -> &'static str {
+        ACTIONS[self as usize].0
+    }
+
+    /// Whether this is an administrator's action.
+    pub fn is_administration(self) -> bool {
+        self.bit() & ON_DATA == 0
+    }
+
+    fn bit(self) -> u16 {
+        1 << self as u16
+    }
+}
+
+/// What an action concerns.
+#[derive(Clone, Copy, Debug)]
+pub enum Resource<'a> {
+    /// One key.
+    Key(&'a [u8]),
+    /// The keys with a prefix. Whoever serves the request must leave out the single keys that are denied.
+    Prefix(&'a [u8]),
+    /// A user's keys and databases. The same holds here.
+    User(&'a [u8]),
+    /// One database, by its user and its dbname.
+    Database(&'a [u8], &'a str),
+    /// The databases of all users, with one dbname or with any.
+    Databases(Option<&'a str>),
+    /// A call with one of its keys.
+    Call {
+        /// As the request names it.
+        procedure: &'a str,
+        /// The key.
+        key: &'a [u8],
+        /// Whether the call cannot write.
+        read_only: bool,
+    },
+    /// An administrator's request, in words.
+    Request(&'a str),
+}
+
+impl fmt::Display for Resource<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shown = |bytes: &[u8]| {
+            let more = if bytes.len() > SHOWN_BYTES_MAX { "…" } else { "" };
+            format!("{}{more}", bytes[..bytes.len().min(SHOWN_BYTES_MAX)].escape_ascii())
+        };
+        match self {
+            Resource::Key(key) => write!(f, "key {}", shown(key)),
+            Resource::Prefix([]) => f.write_str("all keys"),
+            Resource::Prefix(prefix) => write!(f, "prefix {}", shown(prefix)),
+            Resource::User(user) => write!(f, "user {}", shown(user)),
+            Resource::Database(user, dbname) => write!(f, "database {}/{}", shown(user), shown(dbname.as_bytes())),
+            Resource::Databases(dbname) => write!(f, "databases */{}", shown(dbname.unwrap_or("*").as_bytes())),
+            Resource::Call { procedure, key, .. } => {
+                write!(f, "{} with key {}", shown(procedure.as_bytes()), shown(key))
+            }
+            Resource::Request(request) => f.write_str(&shown(request.as_bytes())),
+        }
+    }
+}
+
+impl<'a> Resource<'a> {
+    /// Returns the user who owns all of the resource, if there is one.
+    pub(crate) fn user(&self) -> Option<&'a [u8]> {
+        match *self {
+            Resource::Key(key) | Resource::Call { key, .. } => Some(routing_key(key)),
+            // Without a complete hash tag, longer keys belong to other users.
+            Resource::Prefix(prefix) => Some(routing_key(prefix)).filter(|tag| tag.len() < prefix.len()),
+            Resource::User(user) | Resource::Database(user, _) => Some(user),
+            Resource::Databases(_) | Resource::Request(_) => None,
+        }
+    }
+}
+
+/// The users for which the variables of a rule stand.
+#[derive(Clone, Copy)]
+pub(crate) struct Variables<'a> {
+    /// `$self`: the caller's name.
+    pub(crate) own: Option<&'a [u8]>,
+    /// `$call`: the users of a running call's keys.
+    pub(crate) of_call: &'a [&'a [u8]],
+}
+
+#[derive(Clone, Debug)]
+enum User {
+    Named(Vec<u8>),
+    Own,
+    OfCall,
+}
+
+/// A parsed rule.
+#[derive(Clone, Debug)]
+pub struct Rule {
+    pub(crate) text: String,
+    pub(crate) denies: bool,
+    actions: u16,
+    prefix: Option<Vec<u8>>,
+    user: Option<User>,
+    dbname: Option<String>,
+    /// A library, and perhaps one of its functions.
+    procedure: Option<(String, Option<String>)>,
+}
+
+impl Rule {
+    /// Reads a rule.
+    ///
+    /// # Errors
+    /// The message says what is wrong.
+    pub fn parse(text: &str) -> Result<Rule, String> {
+        if text.len() > RULE_BYTES_MAX {
+            return Err(format!("a rule has {} bytes, above the limit of {RULE_BYTES_MAX}", text.len()));
+        }
+        Rule::read(text).map_err(|problem| format!("{text:?}: {problem}"))
+    }
+
+    fn read(text: &str) -> Result<Rule, String> {
+        let words: Vec<&str> = text.split_whitespace().collect();
+        let [effect @ ("allow" | "deny"), actions, conditions @ ..] = &words[..] else {
+            return Err(
+                "write allow or deny, the actions, and perhaps conditions: \"allow read,write prefix=orders/\"".into(),
+            );
+        };
+        if text.contains(|letter: char| letter.is_control() && !letter.is_whitespace()) {
+            return Err("write a control character as %XX".to_owned());
+        }
+        let actions = match *actions {
+            "all" if conditions.is_empty() => u16::MAX,
+            "all" => ON_DATA,
+            names => {
+                names.split(',').try_fold(0, |bits, name| Action::parse(name).map(|action| bits | action.bit()))?
+            }
+        };
+        let (text, denies) = (words.join(" "), *effect == "deny");
+        let mut rule = Rule { text, denies, actions, prefix: None, user: None, dbname: None, procedure: None };
+        for condition in conditions {
+            rule.add(condition)?;
+        }
+        match () {
+            () if !conditions.is_empty() && actions & !ON_DATA != 0 => Err("only read, write and call have conditions"),
+            () if rule.procedure.is_some() && actions != Action::Call.bit() => Err("procedure= is only for call"),
+            () if rule.dbname.is_some() && (rule.prefix.is_some() || actions == Action::Call.bit()) => {
+                Err("dbname= is for databases, and prefix= and call are for keys")
+            }
+            () => Ok(rule),
+        }
+        .map_err(str::to_owned)
+    }
+
+    fn add(&mut self, condition: &str) -> Result<(), String> {
+        let unknown = || format!("{condition:?} is no condition; there are prefix=, user=, dbname= and procedure=");
+        let (name, value) = condition.split_once('=').filter(|(_, value)| !value.is_empty()).ok_or_else(unknown)?;
+        let bytes = || percent_decode_str(value).collect::<Vec<u8>>();
+        let is_repeated = match (name, value) {
+            ("user", "$self") => self.user.replace(User::Own).is_some(),
+            ("user", "$call") => self.user.replace(User::OfCall).is_some(),
+            // Such a rule would silently match nothing, which is dangerous if it denies.
+            _ if value.contains(['*', '$']) => {
+                return Err(
+                    "there are no wildcards, and only user= takes $self or $call; %2A is a * and %24 a $".into()
+                );
+            }
+            ("user", _) if value.contains(['{', '}']) => return Err("write the user without braces".to_owned()),
+            ("user", _) => self.user.replace(User::Named(bytes())).is_some(),
+            ("prefix", _) => self.prefix.replace(bytes()).is_some(),
+            ("dbname", _) => self.dbname.replace(String::from_utf8_lossy(&bytes()).into_owned()).is_some(),
+            ("procedure", _) => {
+                let (library, function) = value.split_once('.').map_or((value, None), |(a, b)| (a, Some(b.to_owned())));
+                if !is_name(library) {
+                    return Err(format!("{library:?} is no library's name"));
+                }
+                self.procedure.replace((library.to_owned(), function)).is_some()
+            }
+            _ => return Err(unknown()),
+        };
+        if is_repeated { Err(format!("{name}= is given twice: write two rules")) } else { Ok(()) }
+    }
+
+    /// Whether the rule decides about this action on this resource.
+    pub(crate) fn applies(&self, action: Action, resource: &Resource<'_>, variables: Variables<'_>) -> bool {
+        if self.actions & action.bit() == 0 {
+            return false;
+        }
+        let has_dbname = |dbname: &str| self.dbname.as_ref().is_none_or(|own| own == dbname);
+        let has_key = |key: &[u8]| self.dbname.is_none() && self.prefix.as_ref().is_none_or(|own| key.starts_with(own));
+        let fits = match *resource {
+            Resource::Key(key) | Resource::Prefix(key) => has_key(key),
+            Resource::User(_) => self.prefix.is_none() && self.dbname.is_none(),
+            Resource::Database(_, dbname) => self.prefix.is_none() && has_dbname(dbname),
+            // A list of databases is not filtered, so a rule that denies one of them denies the list.
+            Resource::Databases(dbname) if self.denies => {
+                return self.prefix.is_none() && dbname.is_none_or(has_dbname);
+            }
+            Resource::Databases(dbname) => self.prefix.is_none() && dbname.map_or(self.dbname.is_none(), has_dbname),
+            Resource::Call { procedure, key, .. } => has_key(key) && self.names(procedure),
+            Resource::Request(_) => true,
+        };
+        fits && self.user.as_ref().is_none_or(|user| {
+            resource.user().is_some_and(|owner| match user {
+                User::Named(name) => name == owner,
+                User::Own => variables.own == Some(owner),
+                User::OfCall => variables.of_call.contains(&owner),
+            })
+        })
+    }
+
+    fn names(&self, procedure: &str) -> bool {
+        self.procedure.as_ref().is_none_or(|(library, function)| {
+            ProcedureName::parse(procedure).is_ok_and(|called| {
+                called.library == library && function.as_ref().is_none_or(|function| function == called.function)
+            })
+        })
+    }
+}

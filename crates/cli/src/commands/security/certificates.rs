@@ -1,0 +1,163 @@
+//! `cirrus cert` and `cirrus node invite`.
+
+use std::io;
+use std::path::Path;
+
+use cirrus_client::Client;
+use cirrus_client::v1::{
+    GetSecurityStatusRequest, GetSecurityStatusResponse, InviteNodeRequest, IssueCertificateRequest, NodeSecurity,
+    RotateAuthorityRequest,
+};
+use cirrus_tls::{Authority, Files, Holder, NewKey, Order, Tls};
+use serde_json::{Value, json};
+
+use super::conclude;
+use crate::arguments::{CertCommand, Format, Global};
+use crate::commands::Outcome;
+use crate::failure::CommandError;
+use crate::moments::now_ms;
+use crate::output::{self, on_one_line, time};
+
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+/// A node replaces its first certificate as soon as it runs.
+const NODE_LIFETIME_MS: u64 = 90 * DAY_MS;
+const ACCOUNT_LIFETIME_MS: u64 = 365 * DAY_MS;
+
+/// Creates an authority, and the directories `node-N` and `admin`. Returns the cluster's id.
+pub(crate) fn create(directory: &Path, nodes: u64, cluster_id: Option<String>) -> io::Result<String> {
+    if directory.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(io::Error::other(format!("{} is not empty: name another directory", directory.display())));
+    }
+    let (cluster_id, now_ms) = (cluster_id.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>())), now_ms());
+    let authority = Authority::create(&cluster_id, now_ms)?;
+    let install = |name: &str, holder, hosts: &[String], lifetime_ms| {
+        let (files, key) = (Files::at(directory.join(name)), NewKey::generate()?);
+        files
+            .install(&key, &authority.issue(&Order { holder, public_key: &key.public, hosts, now_ms, lifetime_ms })?)
+            .map(|()| files)
+    };
+    for node_id in 1..=nodes {
+        let hosts = ["127.0.0.1", "localhost"].map(str::to_owned);
+        install(&format!("node-{node_id}"), Holder::Node(node_id), &hosts, NODE_LIFETIME_MS)?
+            .store_authority(&authority)?;
+    }
+    let admin =
+        Holder::Account { name: cirrus_access::ADMINISTRATOR.to_owned(), epoch: cirrus_access::changes::FIRST_EPOCH };
+    install("admin", admin, &[], ACCOUNT_LIFETIME_MS)?;
+    Ok(cluster_id)
+}
+
+pub(super) async fn run(global: &Global, command: CertCommand) -> Outcome {
+    match command {
+        CertCommand::Init { directory, nodes } => {
+            let cluster_id = create(&directory, nodes, global.cluster.clone())?;
+            let directory = std::path::absolute(directory)?;
+            let (admin, first) = (directory.join("admin"), directory.join("node-1"));
+            let text = format!(
+                "Created the certificates of cluster {cluster_id}. Keep them secret.\n\n\
+                 Copy each node's directory to its machine, and start the node with it:\n  cirrus serve --node-id 1 --tls-dir {} …\n\
+                 Then use the cluster as the account admin:\n  export CIRRUS_CREDENTIALS={}",
+                first.display(),
+                admin.display()
+            );
+            let nodes: Vec<_> = (1..=nodes).map(|node_id| directory.join(format!("node-{node_id}"))).collect();
+            conclude(global, &text, &json!({ "cluster_id": cluster_id, "admin": admin, "nodes": nodes }), true)
+        }
+        CertCommand::Issue { account, directory, ttl } => {
+            let expires_at_ms = issue(&global.client().await?, &account, &directory, ttl).await?;
+            let text = format!(
+                "Wrote a certificate for {account} to {}. It expires at {}.",
+                directory.display(),
+                time(expires_at_ms)
+            );
+            conclude(global, &text, &json!({ "directory": directory, "expires_at_ms": expires_at_ms }), true)
+        }
+        CertCommand::Status => {
+            print(global, &global.client().await?.get_security_status(GetSecurityStatusRequest {}).await?)
+        }
+        CertCommand::Rotate { finish } => {
+            if finish {
+                renew_own(global).await?;
+            }
+            let status = global.client().await?.rotate_authority(RotateAuthorityRequest { finish }).await?;
+            renew_own(global).await?;
+            print(global, &status)
+        }
+    }
+}
+
+fn own_account(directory: &Path) -> Option<Holder> {
+    Tls::load(Files::at(directory)).ok()?.certificate()?.holder().cloned()
+}
+
+async fn issue(client: &Client, account: &str, directory: &Path, ttl_ms: u64) -> Result<u64, CommandError> {
+    if let Some(other) =
+        own_account(directory).filter(|holder| !matches!(holder, Holder::Account { name, .. } if name == account))
+    {
+        return Err(CommandError::local(format!(
+            "{} has the certificate of {other}: name another directory",
+            directory.display()
+        )));
+    }
+    let key = NewKey::generate()?;
+    let issued = client
+        .issue_certificate(IssueCertificateRequest {
+            account: account.to_owned(),
+            public_key: key.public.clone(),
+            ttl_ms,
+        })
+        .await?;
+    Files::at(directory).install(&key, &issued)?;
+    Ok(issued.expires_at_ms)
+}
+
+/// Replaces the certificate with which this command runs, so that a rotation does not shut its administrator out.
+async fn renew_own(global: &Global) -> Result<(), CommandError> {
+    if let Some(directory) = &global.credentials
+        && let Some(Holder::Account { name, .. }) = own_account(directory)
+    {
+        issue(&global.client().await?, &name, directory, ACCOUNT_LIFETIME_MS).await?;
+    }
+    Ok(())
+}
+
+fn print(global: &Global, status: &GetSecurityStatusResponse) -> Outcome {
+    let row = |node: &NodeSecurity| {
+        let (authority, expires) = match (node.certificate_expires_at_ms, node.authority) {
+            (0, _) => ("-".to_owned(), "-".to_owned()),
+            (at_ms, 0) => ("your own".to_owned(), time(at_ms)),
+            (at_ms, number) => (number.to_string(), time(at_ms)),
+        };
+        [node.node_id.to_string(), authority, expires, on_one_line(&node.problem)]
+    };
+    let table = output::table_text(
+        output::table(["NODE", "AUTHORITY", "EXPIRES", "PROBLEM"]).add_rows(status.nodes.iter().map(row)),
+    );
+    let summary = match (status.authority, status.rotating) {
+        (0, _) => "The cluster has no authority of its own.".to_owned(),
+        (number, false) => format!("Authority {number} signs all certificates."),
+        (number, true) => format!(
+            "Authority {number} signs, and the previous one is still trusted. Give clients new certificates (`cirrus cert issue`), \
+             or new tokens and the new ca.crt, and then run `cirrus cert rotate --finish`."
+        ),
+    };
+    let node = |node: &NodeSecurity| json!({ "node_id": node.node_id, "authority": node.authority, "expires_at_ms": node.certificate_expires_at_ms, "problem": node.problem });
+    let object = json!({ "authority": status.authority, "rotating": status.rotating, "nodes": status.nodes.iter().map(node).collect::<Value>() });
+    conclude(global, &format!("{table}\n\n{summary}"), &object, status.nodes.iter().all(|node| node.problem.is_empty()))
+}
+
+pub(super) async fn invite(global: &Global, node_id: u64, ttl_ms: u64) -> Outcome {
+    let invited = global.client().await?.invite_node(InviteNodeRequest { node_id, ttl_ms }).await?;
+    if global.output == Format::Table && io::IsTerminal::is_terminal(&io::stdout()) {
+        let (join, until) = (global.endpoints.join(","), time(invited.expires_at_ms));
+        output::explain(format!(
+            "Until {until}, one node can use this with: cirrus serve --join {join} --invitation …\n"
+        ));
+    }
+    conclude(
+        global,
+        &invited.invitation,
+        &json!({ "invitation": invited.invitation, "expires_at_ms": invited.expires_at_ms }),
+        true,
+    )
+}

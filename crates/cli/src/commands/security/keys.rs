@@ -1,0 +1,116 @@
+//! `cirrus key` and `cirrus erase-user`.
+
+use std::ffi::OsString;
+use std::io::{self, IsTerminal as _};
+
+use cirrus_client::v1::{Backup, EraseUsersRequest, GetSecurityStatusRequest, NodeSecurity, RotateClusterKeysRequest};
+use cirrus_proto::counted;
+use serde_json::{Value, json};
+
+use super::conclude;
+use crate::arguments::{Global, KeyCommand};
+use crate::commands::Outcome;
+use crate::failure::CommandError;
+use crate::output::{self, argument_bytes, cell, on_one_line, time};
+
+const COPY_AGAIN: &str = "\n\nBackups need the new key ring: copy a node's KEYRING and its cluster key again. Destroy earlier copies, and \
+                          all cluster keys that `cirrus key status` does not list.";
+
+fn node_object(node: &NodeSecurity) -> Value {
+    json!({
+        "node_id": node.node_id, "key_ring_id": node.key_ring_id, "version": node.key_ring_version,
+        "cluster_key_id": node.cluster_key_id, "problem": node.problem,
+    })
+}
+
+pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
+    let advice = if matches!(command, KeyCommand::Rotate) { COPY_AGAIN } else { "" };
+    let status = match command {
+        KeyCommand::Status => global.client().await?.get_security_status(GetSecurityStatusRequest {}).await?,
+        KeyCommand::Rotate => {
+            global.client_for_the_past().await?.rotate_cluster_keys(RotateClusterKeysRequest {}).await?
+        }
+    };
+    let row = |node: &NodeSecurity| {
+        let NodeSecurity { node_id, key_ring_id, key_ring_version, cluster_key_id, problem, .. } = node;
+        [
+            node_id.to_string(),
+            key_ring_id.clone(),
+            key_ring_version.to_string(),
+            cluster_key_id.clone(),
+            on_one_line(problem),
+        ]
+    };
+    let table = output::table_text(
+        output::table(["NODE", "KEY RING", "VERSION", "CLUSTER KEY", "PROBLEM"]).add_rows(status.nodes.iter().map(row)),
+    );
+    let text = match status.key_ring_version {
+        0 => format!("{table}\n\nThe cluster does not encrypt, or not every node has its key ring yet."),
+        version => format!(
+            "{table}\n\nThe current version is {version}, with {}.{advice}",
+            counted(status.erased_users, "erased user")
+        ),
+    };
+    let nodes: Value = status.nodes.iter().map(node_object).collect();
+    let object = json!({ "version": status.key_ring_version, "erased_users": status.erased_users, "nodes": nodes });
+    conclude(
+        global,
+        &text,
+        &object,
+        !status.nodes.is_empty()
+            && status
+                .nodes
+                .iter()
+                .all(|node| node.key_ring_version == status.key_ring_version && node.problem.is_empty()),
+    )
+}
+
+pub(super) async fn erase(global: &Global, users: Vec<OsString>, yes: bool) -> Outcome {
+    let (client, users) = (global.client_for_the_past().await?, Vec::from_iter(users.into_iter().map(argument_bytes)));
+    let names = users.iter().map(|user| cell(user)).collect::<Vec<_>>().join(", ");
+    if !yes && !io::stdin().is_terminal() {
+        return Err(CommandError::local(format!(
+            "this destroys all data of {names}, and cannot be undone: confirm with --yes"
+        )));
+    }
+    if !yes {
+        output::explain(format!(
+            "This destroys all data of {names}, also in every backup, and cannot be undone. Type yes to go on."
+        ));
+        if io::stdin().lines().next().transpose()?.is_none_or(|line| line.trim() != "yes") {
+            return Err(CommandError::local("nothing was erased"));
+        }
+    }
+    let erased = client.erase_users(EraseUsersRequest { users }).await?;
+    let mut text =
+        format!("Erased {names}: {} and {}.", counted(erased.keys, "key"), counted(erased.databases, "database"));
+    let backups = client.backup_status().await.map(|status| status.recent).unwrap_or_else(|error| {
+        output::explain(format!("The backups cannot be listed: {}", error.message));
+        Vec::new()
+    });
+    if !backups.is_empty() {
+        let rows =
+            backups.iter().map(|backup| [backup.number.to_string(), time(backup.at_ms), on_one_line(&backup.url)]);
+        let table = output::table_text(output::table(["BACKUP", "AS OF", "URL"]).add_rows(rows));
+        text += &format!(
+            "\n\nWhat these backups, all earlier ones and their logs hold of that data can no longer be read:\n{table}"
+        );
+    }
+    if erased.keys + erased.databases == 0 {
+        text += "\n\nTHERE WAS NO PRESENT DATA: check the spelling.";
+    }
+    text += COPY_AGAIN;
+    for node in &erased.pending_nodes {
+        text += &format!(
+            "\n\nNode {} STILL HAS THE KEYS, and destroys them when it can: {}",
+            node.node_id,
+            on_one_line(&node.problem)
+        );
+    }
+    let backup = |backup: &Backup| json!({ "url": backup.url, "number": backup.number, "at_ms": backup.at_ms });
+    let object = json!({
+        "keys": erased.keys, "databases": erased.databases, "backups": backups.iter().map(backup).collect::<Value>(),
+        "pending_nodes": erased.pending_nodes.iter().map(node_object).collect::<Value>(),
+    });
+    conclude(global, &text, &object, erased.pending_nodes.is_empty())
+}

@@ -1,0 +1,54 @@
+//! The commands for certificates, roles, tokens, quotas, keys and the audit log.
+
+mod audit;
+pub(crate) mod certificates;
+mod keys;
+mod quotas;
+mod roles;
+mod tokens;
+
+use std::process::ExitCode;
+
+use cirrus_client::v1::ChangeAccessRequest;
+use cirrus_client::v1::change_access_request::Change;
+use serde_json::{Value, json};
+
+use super::Outcome;
+use crate::arguments::{AuditCommand, Format, Global, NodeCommand, SecurityCommand};
+use crate::output;
+
+pub(crate) async fn run(global: &Global, command: SecurityCommand) -> Outcome {
+    match command {
+        SecurityCommand::Cert(command) => certificates::run(global, command).await,
+        SecurityCommand::Node(NodeCommand::Invite { id, ttl }) => certificates::invite(global, id, ttl).await,
+        SecurityCommand::Role(command) => roles::role(global, command).await,
+        SecurityCommand::Account(command) => roles::account(global, command).await,
+        SecurityCommand::Token(command) => tokens::token(global, command).await,
+        SecurityCommand::Auth(command) => tokens::auth(global, command).await,
+        SecurityCommand::Audit(AuditCommand::Follow { denied, since, until_now }) => {
+            audit::follow(global, denied, since, until_now).await
+        }
+        SecurityCommand::Quota(command) => quotas::quota(global, command).await,
+        SecurityCommand::Usage { user } => quotas::usage(global, user).await,
+        SecurityCommand::Key(command) => keys::key(global, command).await,
+        SecurityCommand::EraseUser { users, yes } => keys::erase(global, users, yes).await,
+    }
+}
+
+/// Prints the text or the object, and returns 1 unless `is_good`.
+fn conclude(global: &Global, text: &str, object: &Value, is_good: bool) -> Outcome {
+    match global.output {
+        Format::Table => output::line(text)?,
+        Format::Json => output::json(object)?,
+    }
+    Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Makes a change, and says `done` once it is in force.
+async fn change(global: &Global, change: Change, done: &str) -> Outcome {
+    let needs_rights = !matches!(change, Change::SetQuota(_));
+    let enforced = global.client().await?.change_access(ChangeAccessRequest { change: Some(change) }).await?.enforced;
+    let note =
+        if needs_rights && !enforced { " No rights are checked until an account has the role admin." } else { "" };
+    conclude(global, &format!("{done}{note}"), &json!({ "enforced": enforced }), true)
+}

@@ -1,0 +1,96 @@
+//! What a client shows to prove who it is.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use cirrus_proto::Failure;
+use cirrus_tls::{Files, Tls};
+use http::HeaderValue;
+use parking_lot::RwLock;
+
+use crate::{ClientConfig, ClientError};
+
+/// A client's credentials. A token counts before a password, and both count before a certificate.
+#[derive(Clone, Default)]
+pub struct Credentials {
+    /// Turns TLS on: a directory with `ca.crt`, and perhaps with the client's `tls.crt` and `tls.key`. It may also be `ca.crt` itself.
+    pub directory: Option<PathBuf>,
+    /// One of the cluster's tokens, or a JWT.
+    pub token: Option<String>,
+    /// An account's name and its password.
+    pub password: Option<(String, String)>,
+}
+
+impl std::fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Credentials").field("directory", &self.directory).finish_non_exhaustive()
+    }
+}
+
+impl Credentials {
+    /// Reads CIRRUS_CREDENTIALS, CIRRUS_TOKEN, and CIRRUS_ACCOUNT with CIRRUS_PASSWORD.
+    pub fn from_environment() -> Credentials {
+        let set = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+        Credentials {
+            directory: set("CIRRUS_CREDENTIALS").map(PathBuf::from),
+            // If a script has failed to get a token, it must not go on with the rights of a certificate.
+            token: std::env::var("CIRRUS_TOKEN").ok(),
+            password: set("CIRRUS_ACCOUNT").map(|account| (account, set("CIRRUS_PASSWORD").unwrap_or_default())),
+        }
+    }
+}
+
+/// The header `authorization` of all requests. Clones share it, so a program can replace a token before it expires.
+#[derive(Clone, Debug, Default)]
+pub struct Authorization(Arc<RwLock<Option<HeaderValue>>>);
+
+impl Authorization {
+    /// Makes all later requests carry a token.
+    ///
+    /// # Errors
+    /// If the text cannot be a token.
+    pub fn set_token(&self, token: &str) -> Result<(), ClientError> {
+        if token.trim().is_empty() {
+            return Err(Failure::invalid_field("token", "is empty; to use no token, unset CIRRUS_TOKEN").into());
+        }
+        self.set(&format!("Bearer {}", token.trim()))
+    }
+
+    fn set(&self, text: &str) -> Result<(), ClientError> {
+        let mut header =
+            HeaderValue::from_str(text).map_err(|_| Failure::invalid_field("token", "contains a control character"))?;
+        // This keeps it out of debug output.
+        header.set_sensitive(true);
+        *self.0.write() = Some(header);
+        Ok(())
+    }
+
+    pub(crate) fn header(&self) -> Option<HeaderValue> {
+        self.0.read().clone()
+    }
+}
+
+impl ClientConfig {
+    /// Returns the settings for a client with these credentials.
+    ///
+    /// # Errors
+    /// If the files are unreadable, or do not fit together.
+    pub fn with_credentials(mut self, credentials: &Credentials) -> Result<ClientConfig, ClientError> {
+        if let Some(directory) = &credentials.directory {
+            let tls = Tls::load(Files::at(directory)).map_err(|error| Failure::invalid_field("credentials", error))?;
+            self.connector = tls.client_connector();
+        }
+        self.authorization = Authorization::default();
+        match (&credentials.token, &credentials.password) {
+            (Some(token), _) => self.authorization.set_token(token)?,
+            (None, Some((account, password))) => {
+                self.authorization
+                    .set(&format!("Basic {}", BASE64_STANDARD.encode(format!("{account}:{password}"))))?;
+            }
+            (None, None) => {}
+        }
+        Ok(self)
+    }
+}

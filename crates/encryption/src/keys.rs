@@ -1,0 +1,107 @@
+//! A node's key ring, as its shards use it. It is in force once the catalog confirms it, and follows the catalog's erasures.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::effect::Change;
+use cirrus_proto::internal::v1::{Effect, StoredEncryption, Table};
+use cirrus_proto::{Failure, Reason};
+use parking_lot::{Mutex, RwLock};
+
+use crate::{KeyRing, is_sealed};
+
+/// A handle; cheap to clone. The default belongs to a node that does not encrypt.
+#[derive(Clone, Default)]
+pub struct Keys(Option<Arc<Shared>>);
+
+#[derive(Default)]
+struct Shared {
+    /// The key ring that the node has, and the catalog's latest record.
+    known: Mutex<(Option<Arc<KeyRing>>, StoredEncryption)>,
+    in_force: RwLock<Option<Arc<KeyRing>>>,
+}
+
+impl Keys {
+    /// Creates the handle of a node that encrypts. It has no key ring yet.
+    pub fn encrypting() -> Keys {
+        Keys(Some(Arc::default()))
+    }
+
+    /// Whether the node encrypts.
+    pub fn encrypts(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Takes a key ring from the node's disk or from another node.
+    pub fn hold(&self, ring: KeyRing) {
+        self.change(|held, _| *held = Some(Arc::new(ring)));
+    }
+
+    /// Takes the catalog's record, unless a newer one is known.
+    pub fn follow(&self, newer: StoredEncryption) {
+        self.change(|_, record| {
+            if newer.version >= record.version {
+                *record = newer;
+            }
+        });
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Option<Arc<KeyRing>>, &mut StoredEncryption)) {
+        let Some(shared) = &self.0 else { return };
+        let (held, record) = &mut *shared.known.lock();
+        change(held, record);
+        let Some(ring) = held.as_mut().filter(|ring| ring.id() == record.key_ring_id && record.version > 0) else {
+            return;
+        };
+        let generations = || record.generations.iter().map(|(leaf, generation)| (*leaf, *generation));
+        if ring.version() != record.version || generations().any(|(leaf, wanted)| ring.generation(leaf) < wanted) {
+            *ring = Arc::new(ring.advanced(record.version, generations()));
+        }
+        *shared.in_force.write() = Some(ring.clone());
+    }
+
+    /// Returns the key ring that the node has, even if it is not in force.
+    pub fn held(&self) -> Option<Arc<KeyRing>> {
+        self.0.as_ref()?.known.lock().0.clone()
+    }
+
+    /// Returns the key ring that is in force; `None` if the node does not encrypt.
+    ///
+    /// # Errors
+    /// NOT_READY if the node encrypts, and still waits for its key ring.
+    pub fn ring(&self) -> Result<Option<Arc<KeyRing>>, Failure> {
+        let waits = || {
+            Failure::new(Reason::NotReady, "this node does not have the cluster's key ring yet")
+                .retry_after(Duration::from_millis(100))
+        };
+        self.0.as_ref().map(|shared| shared.in_force.read().clone().ok_or_else(waits)).transpose()
+    }
+
+    /// Opens a sealed value. Returns `None` if its key was destroyed.
+    ///
+    /// # Errors
+    /// Those of [`Keys::ring`] and [`KeyRing::open`]; CHANGE_REFUSED if the node does not encrypt.
+    pub fn open(&self, table: Table, key: &[u8], sealed: &[u8]) -> Result<Option<Bytes>, Failure> {
+        let no_keys = || {
+            let text = "the data is encrypted, and this node has no key ring: see docs/security.md";
+            Failure::new(Reason::ChangeRefused, text)
+        };
+        self.ring()?.ok_or_else(no_keys)?.open(table, key, sealed)
+    }
+
+    /// Returns an effect with its plain value. If its key was destroyed, the effect deletes the value instead.
+    ///
+    /// # Errors
+    /// Like [`Keys::open`].
+    pub fn open_effect<'e>(&self, effect: &'e Effect) -> Result<Cow<'e, Effect>, Failure> {
+        match &effect.change {
+            Some(Change::Put(stored)) if is_sealed(stored) => {
+                let change = self.open(effect.table(), &effect.key, stored)?.map_or(Change::Delete(true), Change::Put);
+                Ok(Cow::Owned(Effect { table: effect.table, key: effect.key.clone(), change: Some(change) }))
+            }
+            _ => Ok(Cow::Borrowed(effect)),
+        }
+    }
+}

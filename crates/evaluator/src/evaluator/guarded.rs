@@ -1,0 +1,67 @@
+//! What surrounds a data shard's command: the caller's rights, its share of the node, and the users' quotas.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use cirrus_access::needs;
+use cirrus_engine::{Transaction, has_sql, schedules, sessions};
+use cirrus_proto::Reason;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, Effect, SecurityRecord, Table};
+use cirrus_replication::{Evaluated, Place, Stopped};
+
+use super::ShardEvaluator;
+use crate::catalog::CATALOG_WAIT;
+use crate::owners::{owner_of, user_of_command};
+use crate::shares::Claim;
+
+impl ShardEvaluator {
+    pub(super) fn run_guarded(
+        &mut self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+        place: Place,
+    ) -> Result<Evaluated, Stopped> {
+        let wait = if place == Place::Own { CATALOG_WAIT } else { Duration::ZERO };
+        let policy = match self.rights.for_command(transaction.head(), wait) {
+            Err(failure) if failure.reason == Reason::NotReady && place == Place::Shared => {
+                return Err(Stopped::TooLong);
+            }
+            other => other?,
+        };
+        let Some(caller) = &command.caller else { return self.run_unguarded(command, transaction, place) };
+        self.rights.check_again(&policy, caller, |check| needs::of_command(command, check))?;
+        let (claim, before) = (Claim::of_command(command), transaction.savepoint());
+        let evaluated = if runs_code(command) {
+            let shares = self.shares.clone();
+            shares.check_debt(claim)?;
+            shares.measure(claim, || self.run_unguarded(command, transaction, place))?
+        } else {
+            self.run_unguarded(command, transaction, place)?
+        };
+        if policy.has_byte_quotas() {
+            self.stored.count(self.shard_id, &policy, transaction, before)?;
+        }
+        self.shares.charge_bytes(claim, transaction.write_set_bytes(), true);
+        Ok(evaluated)
+    }
+}
+
+fn runs_code(command: &Command) -> bool {
+    match &command.kind {
+        Some(Kind::Batch(batch)) => has_sql(batch),
+        kind => matches!(kind, Some(Kind::Call(_) | Kind::SqlExecute(_))),
+    }
+}
+
+/// Returns the user with whose key an effect is sealed, if it is sealed at all. The empty name, which no user has, stands for the cluster.
+pub(super) fn sealed_for<'a>(command: &'a Command, effect: &'a Effect) -> Option<Cow<'a, [u8]>> {
+    let for_cluster = |is_sealed: bool| is_sealed.then_some(Cow::Borrowed(&b""[..]));
+    match effect.table() {
+        Table::Sessions => sessions::is_reply_key(&effect.key).then(|| user_of_command(command).into()),
+        // If the progress vanished with a user, the schedule's ticks would run again.
+        Table::Meta => for_cluster(schedules::name_of_progress(&effect.key).is_some()),
+        Table::Catalog => for_cluster(effect.key == SecurityRecord::Secrets.key()),
+        table => owner_of(table, &effect.key, true),
+    }
+}

@@ -1,0 +1,260 @@
+//! What each tenant takes of a node, and how long it must wait. The code is pure: the time is a parameter.
+//!
+//! A slow request cannot be interrupted, so its tenant pays afterwards. If it took the time T while k lighter tenants were active, each of
+//! them is owed T, and the tenant waits for k × T. Without lighter tenants, or with quick requests, nobody ever waits.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::token_bucket::TokenBucket;
+
+/// Quicker requests delay others less than an fsync does, and cost nothing.
+const QUICK: Duration = Duration::from_micros(200);
+/// A request pays for at most one other tenant for each such part of its cost, so the price rises gradually with the delay that it causes.
+const COST_PER_TENANT: Duration = Duration::from_micros(100);
+const TENANTS_MAX: usize = 63;
+/// Costs are collected up to this sum before the other tenants are counted.
+const SETTLED_FROM: Duration = Duration::from_millis(2);
+/// A tenant may owe this much without waiting, so that an occasional slow request costs nothing.
+const CREDIT: Duration = Duration::from_secs(2);
+const DEBT_MAX: Duration = Duration::from_secs(120);
+/// A tenant is lighter if it has taken less than this part of another's load.
+const LIGHTER: f64 = 0.25;
+/// A tenant still counts as active this long after its last request.
+const ACTIVE: Duration = Duration::from_millis(50);
+/// While others are busy, a tenant may have this many requests running, divided by the number of the others.
+const RUNNING_SHARED: f64 = 64.0;
+/// Nobody knows yet how slow a new caller's requests are. So it begins with one place, and gets another for this many recent requests.
+const REQUESTS_PER_PLACE: f64 = 16.0;
+/// The time over which rates are averaged, in seconds.
+const AVERAGED_S: f64 = 10.0;
+/// Above this many tenants, idle ones that owe nothing are dropped at once.
+const KEPT_MAX: usize = 4096;
+const IDLE_MAX: Duration = Duration::from_secs(30);
+
+/// A sum in which older parts count less.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Rates {
+    pub(super) requests: f64,
+    pub(super) refused: f64,
+    pub(super) cpu_s: f64,
+    /// Processor time, and the time that bytes take.
+    load_s: f64,
+}
+
+pub(super) struct Tenant {
+    pub(super) name: Bytes,
+    running: usize,
+    /// The requests that wait for their turn, and their order.
+    pub(super) waiting: usize,
+    pub(super) queue: Option<Arc<tokio::sync::Mutex<()>>>,
+    /// By the kind of quota: the limit, and what is left of it.
+    pub(super) allowances: [Option<(f64, TokenBucket)>; 2],
+    /// As of `seen`.
+    pub(super) sums: Rates,
+    seen: Instant,
+    unsettled: Duration,
+    /// When the tenant will have paid its debt.
+    paid_at: Option<Instant>,
+    /// Whether the debt has exceeded the credit since the tenant was last idle.
+    is_heavy: bool,
+}
+
+impl Tenant {
+    fn decay(&self, now: Instant) -> f64 {
+        (-now.saturating_duration_since(self.seen).as_secs_f64() / AVERAGED_S).exp()
+    }
+
+    fn scaled(&self, factor: f64) -> Rates {
+        let Rates { requests, refused, cpu_s, load_s } = self.sums;
+        Rates { requests: requests * factor, refused: refused * factor, cpu_s: cpu_s * factor, load_s: load_s * factor }
+    }
+
+    /// Returns the averages for one second.
+    pub(super) fn rates(&self, now: Instant) -> Rates {
+        self.scaled(self.decay(now) / AVERAGED_S)
+    }
+
+    fn debt(&self, now: Instant) -> Duration {
+        self.paid_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now).saturating_sub(CREDIT))
+    }
+
+    /// Whether dropping the tenant would let it take more than its share or its quota.
+    fn matters(&mut self, now: Instant) -> bool {
+        self.running + self.waiting > 0
+            || self.paid_at.is_some_and(|at| at > now)
+            || self.allowances.iter_mut().flatten().any(|(_, left)| !left.is_full(now))
+    }
+}
+
+/// The tenants of one kind.
+#[derive(Default)]
+pub(super) struct Ledger {
+    pub(super) tenants: HashMap<u64, Tenant>,
+    running: usize,
+    /// The number of tenants with running requests, now and on average over the last requests.
+    busy: usize,
+    crowd: f64,
+}
+
+impl Ledger {
+    /// Returns a tenant, which has just been active.
+    pub(super) fn tenant(&mut self, id: u64, name: &[u8], now: Instant) -> &mut Tenant {
+        let tenant = self.tenants.entry(id).or_insert_with(|| Tenant {
+            name: Bytes::copy_from_slice(name),
+            running: 0,
+            waiting: 0,
+            queue: None,
+            allowances: [None, None],
+            sums: Rates::default(),
+            seen: now,
+            unsettled: Duration::ZERO,
+            paid_at: None,
+            is_heavy: false,
+        });
+        if now > tenant.seen {
+            (tenant.sums, tenant.seen) = (tenant.scaled(tenant.decay(now)), now);
+        }
+        tenant
+    }
+
+    /// Returns how long a tenant must wait until it has paid for its slow requests.
+    pub(super) fn debt(&self, id: u64, now: Instant) -> Duration {
+        self.tenants.get(&id).map_or(Duration::ZERO, |tenant| tenant.debt(now))
+    }
+
+    /// Whether a tenant may start another request. With `places`, it may take that many, and otherwise about as many as the others have.
+    pub(super) fn has_place(&self, id: u64, places: Option<usize>) -> bool {
+        let Some(tenant) = self.tenants.get(&id).filter(|tenant| tenant.running > 0) else { return true };
+        let others = self.crowd - 1.0;
+        if others < 0.5 {
+            return true;
+        }
+        let running_of_another = (self.running - tenant.running) as f64 / (self.busy - 1).max(1) as f64;
+        let earned = 1.0 + tenant.sums.requests / REQUESTS_PER_PLACE;
+        let shared = || (RUNNING_SHARED / others.max(1.0)).max(2.0 * running_of_another).min(earned) as usize;
+        let is_paying = tenant.is_heavy && tenant.paid_at.is_some_and(|at| at > tenant.seen);
+        !is_paying && tenant.running < places.unwrap_or_else(shared)
+    }
+
+    pub(super) fn begin(&mut self, id: u64, name: &[u8], now: Instant) {
+        let tenant = self.tenant(id, name, now);
+        tenant.sums.requests += 1.0;
+        tenant.running += 1;
+        self.busy += usize::from(tenant.running == 1);
+        self.running += 1;
+        self.crowd += (self.busy as f64 - self.crowd) / 64.0;
+    }
+
+    pub(super) fn end(&mut self, id: u64, now: Instant) {
+        let is_full = self.tenants.len() > KEPT_MAX;
+        let tenant = self.tenant(id, b"", now);
+        tenant.running -= 1;
+        let (is_idle, goes) = (tenant.running == 0, is_full && !tenant.matters(now));
+        self.busy -= usize::from(is_idle);
+        self.running -= 1;
+        if goes {
+            self.tenants.remove(&id);
+        }
+    }
+
+    /// Makes a tenant pay for a request that has run since `began`.
+    pub(super) fn charge(&mut self, (id, name): (u64, &[u8]), cost: Duration, began: Instant, now: Instant) {
+        let tenant = self.tenant(id, name, now);
+        tenant.sums.load_s += cost.as_secs_f64();
+        tenant.unsettled += if cost < QUICK { Duration::ZERO } else { cost };
+        if tenant.unsettled < SETTLED_FROM {
+            return;
+        }
+        let (unsettled, light_s) = (std::mem::take(&mut tenant.unsettled), tenant.sums.load_s * LIGHTER);
+        let is_owed =
+            |other: &&Tenant| (other.running > 0 || other.seen + ACTIVE >= began) && other.sums.load_s < light_s;
+        let owed_max = TENANTS_MAX.min(cost.div_duration_f64(COST_PER_TENANT) as usize);
+        let owed = self.tenants.values().filter(is_owed).take(owed_max).count() as u32;
+        let tenant = self.tenant(id, name, now);
+        tenant.paid_at = Some((tenant.paid_at.map_or(now, |at| at.max(now)) + unsettled * owed).min(now + DEBT_MAX));
+        tenant.is_heavy |= !tenant.debt(now).is_zero();
+    }
+
+    /// Drops idle tenants.
+    pub(super) fn tidy(&mut self, now: Instant) {
+        let idle_max = if self.tenants.len() >= KEPT_MAX { Duration::ZERO } else { IDLE_MAX };
+        self.tenants.retain(|_, tenant| tenant.matters(now) || tenant.seen + idle_max > now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    /// Returns a ledger in which the tenants from 1 on have one request each.
+    fn crowded(others: u64, now: Instant) -> Ledger {
+        let mut ledger = Ledger::default();
+        (1..=others).for_each(|id| ledger.begin(id, b"", now));
+        for _ in 0..2000 {
+            ledger.begin(0, b"", now);
+            ledger.end(0, now);
+        }
+        ledger
+    }
+
+    #[test]
+    fn a_slow_request_costs_its_time_for_each_lighter_tenant() {
+        let now = Instant::now();
+        for (others, debt_ms) in [(0, 0), (1, 0), (10, 8000), (500, 61_000)] {
+            let mut ledger = crowded(others, now);
+            ledger.charge((0, b""), 1000 * MS, now, now);
+            assert_eq!(ledger.debt(0, now), debt_ms * MS, "{others} others");
+            assert_eq!(ledger.debt(0, now + debt_ms * MS), Duration::ZERO);
+        }
+    }
+
+    #[test]
+    fn quick_requests_and_equal_tenants_never_wait() {
+        let now = Instant::now();
+        let mut ledger = crowded(64, now);
+        (0..100_000).for_each(|_| ledger.charge((0, b""), MS / 10, now, now));
+        assert_eq!(ledger.debt(0, now), Duration::ZERO);
+        let mut ledger = crowded(64, now);
+        (0..6400).for_each(|turn| ledger.charge((turn % 64 + 1, b""), 10 * MS, now, now));
+        assert!((1..=64).all(|id| ledger.debt(id, now).is_zero()));
+    }
+
+    #[test]
+    fn a_tenant_takes_all_places_only_while_it_is_alone() {
+        let now = Instant::now();
+        for (others, places) in [(0, 1000), (1, 64), (16, 4), (64, 2)] {
+            let mut ledger = crowded(others, now);
+            let mut taken = 0;
+            while taken < 1000 && ledger.has_place(0, None) {
+                ledger.begin(0, b"", now);
+                taken += 1;
+            }
+            assert_eq!(taken, places, "{others} others");
+        }
+    }
+
+    #[test]
+    fn a_new_caller_begins_with_one_place() {
+        let now = Instant::now();
+        let mut ledger = crowded(4, now);
+        ledger.begin(99, b"", now);
+        assert!(!ledger.has_place(99, None) && ledger.has_place(99, Some(100)));
+    }
+
+    #[test]
+    fn a_debt_outlasts_tidying_and_idle_tenants_do_not() {
+        let now = Instant::now();
+        let mut ledger = crowded(63, now);
+        ledger.charge((0, b""), 1000 * MS, now, now);
+        (1..=63).for_each(|id| ledger.end(id, now));
+        ledger.tidy(now + IDLE_MAX);
+        assert_eq!(Vec::from_iter(ledger.tenants.keys()), [&0]);
+    }
+}

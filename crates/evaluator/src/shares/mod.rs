@@ -1,0 +1,344 @@
+//! Shares a node between callers, and between users, and holds users to their quotas (docs/decisions/0052).
+//!
+//! Each client's request counts in two ledgers: for its caller, and for its user. It runs once both allow it. `ledger` decides that, and
+//! `stored` counts the bytes that users have stored.
+
+mod ledger;
+mod stored;
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_access::Policy;
+use cirrus_proto::internal::v1::{Caller, Command, Query};
+use cirrus_proto::v1::Usage;
+use cirrus_proto::{Failure, Reason};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use self::ledger::Ledger;
+pub use self::stored::StoredBytes;
+use crate::owners::{user_of_command, user_of_query};
+use crate::token_bucket::TokenBucket;
+
+/// About the processor time that all replicas together need for a written byte, and that a byte of an answer needs, in nanoseconds.
+const WRITTEN_BYTE_NS: u64 = 6;
+const READ_BYTE_NS: u64 = 3;
+/// Smaller requests and answers cost nothing.
+const CHARGED_FROM_BYTES: usize = 32 * 1024;
+/// Maximum number of one tenant's requests that wait for their turn.
+const WAITING_MAX: usize = 256;
+/// How often the first waiting request checks for a free place.
+const PLACE_POLL: Duration = Duration::from_millis(1);
+/// A refusal leaves this long before the deadline, so that it arrives in time.
+const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
+const CALLERS: usize = 0;
+const USERS: usize = 1;
+const REQUESTS: usize = 0;
+const CPU: usize = 1;
+
+/// Those for whom a request counts.
+#[derive(Clone, Copy)]
+pub struct Claim<'a> {
+    /// `None` for the node's own requests, which never wait.
+    caller: Option<&'a Caller>,
+    user: &'a [u8],
+}
+
+impl<'a> Claim<'a> {
+    /// Returns the claim of a request to one user's data, or with an empty name, to that of many.
+    pub fn of_caller(caller: Option<&'a Caller>, user: &'a [u8]) -> Self {
+        Claim { caller, user }
+    }
+
+    /// Returns a command's claim.
+    pub fn of_command(command: &'a Command) -> Self {
+        Claim { caller: command.caller.as_ref(), user: user_of_command(command) }
+    }
+
+    /// Returns a query's claim.
+    pub fn of_query(query: &'a Query) -> Self {
+        Claim { caller: query.caller.as_ref(), user: user_of_query(query) }
+    }
+}
+
+/// The ledgers of a node.
+pub struct Shares {
+    ledgers: Mutex<[Ledger; 2]>,
+    hasher: RandomState,
+    /// Whether tenants wait for each other. Quotas hold either way.
+    is_fair: bool,
+    /// How many requests one user may have running while others are busy.
+    user_places: usize,
+}
+
+/// A tenant's id in each ledger in which a request counts.
+type Ids = [Option<u64>; 2];
+
+/// A request that is running.
+pub struct Running(Arc<Shares>, Ids);
+
+/// A request that waits for its turn.
+struct Waiting<'s>(&'s Shares, usize, u64);
+
+fn tenants(ids: Ids) -> impl Iterator<Item = (usize, u64)> {
+    ids.into_iter().enumerate().filter_map(|(kind, id)| Some((kind, id?)))
+}
+
+impl Shares {
+    pub(crate) fn new(is_fair: bool, mailbox_commands: usize) -> Shares {
+        Shares {
+            ledgers: Mutex::default(),
+            hasher: RandomState::new(),
+            is_fair,
+            user_places: mailbox_commands.div_ceil(2),
+        }
+    }
+
+    fn ids(&self, claim: Claim<'_>) -> Ids {
+        let user = || (!claim.user.is_empty()).then(|| self.hasher.hash_one(claim.user));
+        claim.caller.map_or([None; 2], |caller| [caller.share_id(), user()])
+    }
+
+    /// Returns the ledger that holds a request back, and for how long at least.
+    fn obstacle(&self, ledgers: &[Ledger; 2], ids: Ids, now: Instant) -> Option<(usize, u64, Duration)> {
+        tenants(ids).filter(|_| self.is_fair).find_map(|(kind, id)| match ledgers[kind].debt(id, now) {
+            Duration::ZERO if ledgers[kind].has_place(id, (kind == USERS).then_some(self.user_places)) => None,
+            debt => Some((kind, id, debt.max(PLACE_POLL))),
+        })
+    }
+
+    /// Waits for a request's turn.
+    ///
+    /// # Errors
+    /// QUOTA_EXCEEDED; SHARE_EXCEEDED if the turn does not come before the deadline.
+    pub async fn enter(
+        self: &Arc<Self>,
+        claim: Claim<'_>,
+        policy: &Policy,
+        deadline: Instant,
+    ) -> Result<Running, Failure> {
+        let (ids, now) = (self.ids(claim), Instant::now());
+        let (kind, id) = {
+            let mut ledgers = self.ledgers.lock();
+            let has_queue =
+                |(kind, id): &(usize, u64)| ledgers[*kind].tenants.get(id).is_some_and(|tenant| tenant.waiting > 0);
+            let obstacle = || self.obstacle(&ledgers, ids, now).map(|(kind, id, _)| (kind, id));
+            match tenants(ids).find(has_queue).or_else(obstacle) {
+                Some(tenant) => tenant,
+                None => return self.begin(&mut ledgers, claim, ids, policy, now),
+            }
+        };
+        Box::pin(self.enter_in_turn(claim, (kind, id), policy, deadline)).await
+    }
+
+    async fn enter_in_turn(
+        self: &Arc<Self>,
+        claim: Claim<'_>,
+        (mut kind, mut id): (usize, u64),
+        policy: &Policy,
+        deadline: Instant,
+    ) -> Result<Running, Failure> {
+        let ids = self.ids(claim);
+        loop {
+            let (queue, is_full) = {
+                let mut ledgers = self.ledgers.lock();
+                let tenant = ledgers[kind].tenant(id, claim.user, Instant::now());
+                tenant.waiting += 1;
+                (tenant.queue.get_or_insert_default().clone(), tenant.waiting > WAITING_MAX)
+            };
+            let _waiting = Waiting(self, kind, id);
+            let in_turn = async {
+                let _first = queue.lock().await;
+                loop {
+                    let pause = {
+                        let (mut ledgers, now) = (self.ledgers.lock(), Instant::now());
+                        match self.obstacle(&ledgers, ids, now) {
+                            Some((of, _, pause)) if of == kind => pause,
+                            // A user's debt must not hold up the caller's other users, nor a caller's debt the user's other callers.
+                            Some((of, other, _)) => return ControlFlow::Continue((of, other)),
+                            None => return ControlFlow::Break(self.begin(&mut ledgers, claim, ids, policy, now)),
+                        }
+                    };
+                    tokio::time::sleep(pause).await;
+                }
+            };
+            let until = if is_full { Instant::now() } else { deadline - REFUSAL_MARGIN };
+            (kind, id) = match tokio::time::timeout_at(until, in_turn).await {
+                Ok(ControlFlow::Continue(tenant)) => tenant,
+                Ok(ControlFlow::Break(entered)) => return entered,
+                Err(_) => return Err(self.refuse(claim, kind, id)),
+            };
+        }
+    }
+
+    /// Counts a request that cannot wait, because it must keep its order. Its sender asks [`Shares::has_room`] before it takes requests.
+    ///
+    /// # Errors
+    /// QUOTA_EXCEEDED.
+    pub fn enter_now(self: &Arc<Self>, claim: Claim<'_>, policy: &Policy) -> Result<Running, Failure> {
+        self.begin(&mut self.ledgers.lock(), claim, self.ids(claim), policy, Instant::now())
+    }
+
+    /// Whether a caller's next request would run at once.
+    pub fn has_room(&self, caller: &Caller) -> bool {
+        caller
+            .share_id()
+            .is_none_or(|id| self.obstacle(&self.ledgers.lock(), [Some(id), None], Instant::now()).is_none())
+    }
+
+    fn begin(
+        self: &Arc<Self>,
+        ledgers: &mut [Ledger; 2],
+        claim: Claim<'_>,
+        ids: Ids,
+        policy: &Policy,
+        now: Instant,
+    ) -> Result<Running, Failure> {
+        if let (Some(id), Some(quota)) = (ids[USERS], policy.quota(claim.user)) {
+            let tenant = ledgers[USERS].tenant(id, claim.user, now);
+            let limits =
+                [(quota.requests_per_second, 1.0, "requests_per_second"), (quota.cpu_percent, 0.01, "cpu_percent")];
+            for (allowance, (limit, unit, name)) in tenant.allowances.iter_mut().zip(limits) {
+                let rate = f64::from(limit) * unit;
+                if allowance.as_ref().is_none_or(|(known, _)| *known != rate) {
+                    *allowance = (limit > 0).then(|| (rate, TokenBucket::new(rate, now)));
+                }
+                let wait = allowance.as_mut().map_or(Duration::ZERO, |(_, left)| left.wait(now));
+                if !wait.is_zero() {
+                    tenant.sums.refused += 1.0;
+                    let text = format!("user {} has used up its quota of {limit} {name}", claim.user.escape_ascii());
+                    return Err(Failure::new(Reason::QuotaExceeded, text)
+                        .with("quota", name)
+                        .with("limit", limit)
+                        .retry_after(wait));
+                }
+            }
+            tenant.allowances[REQUESTS].iter_mut().for_each(|(_, left)| left.take(1.0, now));
+        }
+        tenants(ids).for_each(|(kind, id)| ledgers[kind].begin(id, claim.user, now));
+        Ok(Running(self.clone(), ids))
+    }
+
+    fn refuse(&self, claim: Claim<'_>, kind: usize, id: u64) -> Failure {
+        let (mut ledgers, now) = (self.ledgers.lock(), Instant::now());
+        ledgers[kind].tenant(id, claim.user, now).sums.refused += 1.0;
+        metrics::counter!("cirrus_share_refusals_total").increment(1);
+        let who = match claim.caller.filter(|_| kind == CALLERS) {
+            Some(caller) => caller.label(),
+            None => format!("user {}", claim.user.escape_ascii()),
+        };
+        let debt = ledgers[kind].debt(id, now);
+        let why = match debt {
+            Duration::ZERO => "has more requests under way than its share of this node".to_owned(),
+            _ => format!(
+                "has kept others waiting with slow requests, and gets its next turn in {} ms",
+                debt.as_millis() + 1
+            ),
+        };
+        Failure::new(Reason::ShareExceeded, format!("{who} {why}")).retry_after(debt.max(REFUSAL_MARGIN))
+    }
+
+    /// Refuses a request whose tenant has run into debt while the request waited for its shard.
+    pub(crate) fn check_debt(&self, claim: Claim<'_>) -> Result<(), Failure> {
+        let (ids, now) = (self.ids(claim), Instant::now());
+        let ledgers = self.ledgers.lock();
+        let debtor = tenants(ids).find(|(kind, id)| self.is_fair && !ledgers[*kind].debt(*id, now).is_zero());
+        drop(ledgers);
+        debtor.map_or(Ok(()), |(kind, id)| Err(self.refuse(claim, kind, id)))
+    }
+
+    /// Runs users' code on this thread, and charges its processor time.
+    pub fn measure<T>(&self, claim: Claim<'_>, work: impl FnOnce() -> T) -> T {
+        let (began, cpu_before) = (Instant::now(), cirrus_machine::threads::cpu_time());
+        let outcome = work();
+        self.charge(claim, cirrus_machine::threads::cpu_time().saturating_sub(cpu_before), true, began);
+        outcome
+    }
+
+    /// Charges the bytes that a request writes, or else those of its answer.
+    pub fn charge_bytes(&self, claim: Claim<'_>, bytes: usize, is_written: bool) {
+        if bytes >= CHARGED_FROM_BYTES {
+            let cost = Duration::from_nanos(bytes as u64 * if is_written { WRITTEN_BYTE_NS } else { READ_BYTE_NS });
+            self.charge(claim, cost, false, Instant::now());
+        }
+    }
+
+    fn charge(&self, claim: Claim<'_>, cost: Duration, is_cpu: bool, began: Instant) {
+        let (ids, now) = (self.ids(claim), Instant::now());
+        let mut ledgers = self.ledgers.lock();
+        for (kind, id) in tenants(ids) {
+            ledgers[kind].charge((id, claim.user), cost, began, now);
+            if is_cpu {
+                let tenant = ledgers[kind].tenant(id, claim.user, now);
+                tenant.sums.cpu_s += cost.as_secs_f64();
+                tenant.allowances[CPU].iter_mut().for_each(|(_, left)| left.take(cost.as_secs_f64(), now));
+            }
+        }
+    }
+
+    /// Returns the rates of the users who were active lately.
+    pub fn usage(&self) -> Vec<Usage> {
+        let (ledgers, now) = (self.ledgers.lock(), Instant::now());
+        let usage = ledgers[USERS].tenants.values().map(|tenant| {
+            let rates = tenant.rates(now);
+            Usage {
+                user: tenant.name.clone(),
+                requests_per_second: rates.requests,
+                cpu_percent: rates.cpu_s * 100.0,
+                refused_per_second: rates.refused,
+                ..Usage::default()
+            }
+        });
+        usage.collect()
+    }
+
+    /// Drops idle tenants, until the node stops.
+    pub(crate) async fn tidy_up(&self) {
+        loop {
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            self.ledgers.lock().iter_mut().for_each(|ledger| ledger.tidy(Instant::now()));
+        }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let (mut ledgers, now) = (self.0.ledgers.lock(), Instant::now());
+        tenants(self.1).for_each(|(kind, id)| ledgers[kind].end(id, now));
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.ledgers.lock()[self.1].tenants.entry(self.2).and_modify(|tenant| tenant.waiting -= 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_user_in_debt_does_not_hold_up_the_callers_other_users() {
+        let (shares, policy, shop) = (Arc::new(Shares::new(true, 100)), Policy::default(), Caller::account("shop"));
+        let (now, of) = (Instant::now(), |user| Claim::of_caller(Some(&shop), user));
+        let [Some(caller), Some(ada)] = shares.ids(of(b"ada")) else { unreachable!() };
+        {
+            let mut ledgers = shares.ledgers.lock();
+            ledgers[USERS].begin(1, b"other", now);
+            ledgers[USERS].charge((ada, b"ada"), Duration::from_secs(100), now, now);
+            // An earlier request waits in the caller's queue, so all later ones go there.
+            ledgers[CALLERS].tenant(caller, b"", now).waiting = 1;
+        }
+        let mut waiting = Box::pin(shares.enter(of(b"ada"), &policy, now + Duration::from_secs(60)));
+        assert!((&mut waiting).now_or_never().is_none());
+        shares.enter(of(b"bob"), &policy, now + Duration::from_secs(60)).now_or_never().unwrap().map(drop).unwrap();
+    }
+}

@@ -1,0 +1,107 @@
+//! The bytes that users have stored in the shards that this node leads.
+//!
+//! No replica stores these sums, since every write would have to read the old value. The leader measures them now and then, and adds what
+//! users with a quota write in between. A new leader knows nothing until it has measured, so a user can exceed a quota by a little.
+
+use std::collections::HashMap;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use cirrus_access::Policy;
+use cirrus_encryption::plain_bytes;
+use cirrus_engine::{Savepoint, Transaction};
+use cirrus_proto::internal::v1::Table;
+use cirrus_proto::{Failure, Reason};
+use cirrus_replication::Shard;
+use parking_lot::Mutex;
+
+use crate::owners::owner_of;
+
+/// Maximum number of users whose sums are kept for one shard. Above it, the smaller half is dropped.
+const USERS_MAX: usize = 100_000;
+
+type Sums = HashMap<Bytes, u64>;
+
+/// The sums by shard and user.
+#[derive(Default)]
+pub struct StoredBytes(Mutex<HashMap<u32, Sums>>);
+
+fn add(sums: &mut Sums, user: &[u8], bytes: i64) {
+    if let Some(sum) = sums.get_mut(user) {
+        *sum = sum.saturating_add_signed(bytes);
+        return;
+    }
+    if sums.len() >= USERS_MAX {
+        let mut sizes: Vec<u64> = sums.values().copied().collect();
+        let median = *sizes.select_nth_unstable(USERS_MAX / 2).1;
+        sums.retain(|_, sum| *sum > median);
+    }
+    sums.insert(Bytes::copy_from_slice(user), 0u64.saturating_add_signed(bytes));
+}
+
+impl StoredBytes {
+    /// Reads a whole replica. Blocks the calling thread.
+    ///
+    /// # Errors
+    /// INTERNAL if the state is unreadable.
+    pub fn measure(&self, shard: &Shard) -> Result<(), Failure> {
+        let (pinned, mut sums) = (shard.state().pin(), Sums::new());
+        let snapshot = pinned.snapshot().map_err(Failure::internal)?;
+        for table in [Table::Data, Table::Sql] {
+            let mut visit = |key: &[u8], stored: &[u8]| {
+                if let Some(user) = owner_of(table, key, true) {
+                    add(&mut sums, &user, (key.len() + plain_bytes(stored)) as i64);
+                }
+                ControlFlow::Continue(())
+            };
+            snapshot.scan_once(table, &[], &mut visit).map_err(Failure::internal)?;
+        }
+        self.0.lock().insert(shard.id(), sums);
+        Ok(())
+    }
+
+    /// Drops the sums of the shards that this node no longer leads.
+    pub fn retain(&self, leads: impl Fn(u32) -> bool) {
+        self.0.lock().retain(|shard_id, _| leads(*shard_id));
+    }
+
+    /// Visits all sums, with their shards.
+    pub fn visit(&self, mut visit: impl FnMut(u32, &Bytes, u64)) {
+        for (shard_id, sums) in &*self.0.lock() {
+            sums.iter().for_each(|(user, bytes)| visit(*shard_id, user, *bytes));
+        }
+    }
+
+    /// Counts what a command has written. Fails if that takes a user above its quota, but never if the user's data shrinks.
+    pub(crate) fn count(
+        &self,
+        shard_id: u32,
+        policy: &Policy,
+        transaction: &Transaction<'_>,
+        since: Savepoint,
+    ) -> Result<(), Failure> {
+        let mut changes: HashMap<Vec<u8>, (u64, i64)> = HashMap::new();
+        for table in [Table::Data, Table::Sql] {
+            for (key, stored) in transaction.written_after(since, table) {
+                let Some(user) = owner_of(table, key, true) else { continue };
+                let Some(quota) = policy.quota(&user).filter(|quota| quota.stored_bytes > 0) else { continue };
+                let size = |stored: Option<&Bytes>| stored.map_or(0, |stored| (key.len() + stored.len()) as i64);
+                let growth = size(stored) - size(transaction.read_before(table, key)?.as_ref());
+                changes.entry(user.into_owned()).or_insert((quota.stored_bytes, 0)).1 += growth;
+            }
+        }
+        let mut shards = self.0.lock();
+        let sums = shards.entry(shard_id).or_default();
+        for (user, (limit, growth)) in &changes {
+            let actual = sums.get(&user[..]).copied().unwrap_or(0).saturating_add_signed(*growth);
+            if *growth > 0 && actual > *limit {
+                let text =
+                    format!("user {} would store {actual} bytes, above its quota of {limit}", user.escape_ascii());
+                let failure = Failure::new(Reason::StorageQuotaExceeded, text).with("quota", "stored_bytes");
+                return Err(failure.with("limit", limit).with("actual", actual));
+            }
+        }
+        changes.iter().for_each(|(user, (_, growth))| add(sums, user, *growth));
+        Ok(())
+    }
+}

@@ -1,0 +1,80 @@
+//! The interface through which an executor runs commands.
+
+use std::borrow::Cow;
+
+use cirrus_engine::Transaction;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{Command, Effect, Reply};
+
+/// Runs commands. Owns the tools that they need, such as Luau VMs and SQLite connections.
+pub trait Evaluator: Send + 'static {
+    /// Runs one command. Returns the reply, and the procedure that created the effects, if any. If this fails, the executor discards the
+    /// transaction, so no effect remains.
+    fn evaluate(
+        &mut self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+        place: Place,
+    ) -> Result<Evaluated, Stopped>;
+
+    /// Whether the command may keep the processor busy for a long time, as users' code can, and therefore needs the shard's own thread.
+    fn may_run_long(&self, command: &Command) -> bool;
+
+    /// Returns the user with whose key one of a command's effects is sealed, if the cluster encrypts. `None`: it holds no user's data.
+    fn sealed_for<'a>(&self, _command: &'a Command, _effect: &'a Effect) -> Option<Cow<'a, [u8]>> {
+        None
+    }
+}
+
+impl Evaluator for Box<dyn Evaluator> {
+    fn evaluate(
+        &mut self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+        place: Place,
+    ) -> Result<Evaluated, Stopped> {
+        (**self).evaluate(command, transaction, place)
+    }
+
+    fn may_run_long(&self, command: &Command) -> bool {
+        (**self).may_run_long(command)
+    }
+
+    fn sealed_for<'a>(&self, command: &'a Command, effect: &'a Effect) -> Option<Cow<'a, [u8]>> {
+        (**self).sealed_for(command, effect)
+    }
+}
+
+/// The thread on which a command is evaluated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Place {
+    /// A runtime thread. A command that takes longer than a few milliseconds there must return [`Stopped::TooLong`]. Reads that would need
+    /// the disk fail with INTERNAL, and the command is evaluated again.
+    Shared,
+    /// The shard's own thread.
+    Own,
+}
+
+/// The reason why the evaluation of a command stopped.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Stopped {
+    /// The command failed.
+    Failed(Failure),
+    /// The command takes too long for [`Place::Shared`]: evaluate it again on the shard's own thread.
+    TooLong,
+}
+
+impl From<Failure> for Stopped {
+    fn from(failure: Failure) -> Self {
+        Stopped::Failed(failure)
+    }
+}
+
+/// A command's outcome before it is proposed.
+#[derive(Debug)]
+pub struct Evaluated {
+    /// The reply for the client, to be sent once the effects are committed.
+    pub reply: Reply,
+    /// The procedure and version that ran, for the history.
+    pub procedure: Option<(String, u64)>,
+}

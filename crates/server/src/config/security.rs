@@ -1,0 +1,118 @@
+//! `[tls]`, `[jwt]`, `[audit]` and `[encryption]` (docs/security.md).
+
+use std::path::{Path, PathBuf};
+
+use cirrus_cluster::ClusterKeys;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::list_or_commas;
+
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// `[tls]`: the node's certificate.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct TlsSection {
+    /// The directory with ca.crt, tls.crt and tls.key. Changed files are reloaded without a restart. Empty: `tls` in the data directory,
+    /// if that has a certificate.
+    pub dir: PathBuf,
+    /// How long the certificates from the cluster's own authority are valid, in milliseconds. The node renews its certificate when a third
+    /// of that is left. 0: it never changes the files.
+    pub certificate_lifetime_ms: u64,
+}
+
+impl Default for TlsSection {
+    fn default() -> Self {
+        TlsSection { dir: PathBuf::new(), certificate_lifetime_ms: 90 * DAY_MS }
+    }
+}
+
+/// `[jwt]`: an identity provider whose tokens the node accepts.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct JwtSection {
+    /// The provider's public keys as a JSON Web Key Set: a file, or a URL that begins with https://. Empty: no JWT is accepted.
+    pub keys: String,
+    /// The value that the claim `iss` must have.
+    pub issuer: String,
+    /// A value that the claim `aud` must have.
+    pub audience: String,
+    /// The claim with the caller's name, for which `$self` stands in a rule.
+    pub name_claim: String,
+    /// The claim with the caller's roles. Empty: the provider cannot give roles.
+    pub roles_claim: String,
+    /// The roles that all of the provider's callers have.
+    #[serde(deserialize_with = "list_or_commas")]
+    pub roles: Vec<String>,
+}
+
+impl Default for JwtSection {
+    fn default() -> Self {
+        let (keys, issuer, audience, roles_claim) = Default::default();
+        JwtSection { keys, issuer, audience, name_claim: "sub".to_owned(), roles_claim, roles: Vec::new() }
+    }
+}
+
+/// `[audit]`: the decisions that the node keeps in `audit` in its data directory.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct AuditSection {
+    /// Which decisions are kept. `cirrus audit follow` sees all new ones anyway.
+    pub level: AuditLevel,
+    /// How long they are kept, in milliseconds.
+    pub keep_ms: u64,
+    /// Maximum size of administrators' events, and again of all others, in MiB. Above it, the oldest ones are deleted early.
+    pub keep_mib: u64,
+}
+
+/// Which decisions are kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum AuditLevel {
+    /// Administrators' requests, and everything that was denied.
+    Denials,
+    /// Also writes and calls.
+    Writes,
+    /// Also reads.
+    Reads,
+}
+
+impl From<AuditLevel> for cirrus_access::AuditLevel {
+    fn from(level: AuditLevel) -> Self {
+        match level {
+            AuditLevel::Denials => Self::Denials,
+            AuditLevel::Writes => Self::Writes,
+            AuditLevel::Reads => Self::Reads,
+        }
+    }
+}
+
+impl Default for AuditSection {
+    fn default() -> Self {
+        AuditSection { level: AuditLevel::Denials, keep_ms: 90 * DAY_MS, keep_mib: 256 }
+    }
+}
+
+/// `[encryption]`: encrypts users' data at rest. All nodes of a cluster need it from their first start on, or none.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct EncryptionSection {
+    /// A directory for the cluster key, which wraps the key ring. It belongs on another disk than the data.
+    pub key_dir: PathBuf,
+    /// Instead of that, a program that keeps cluster keys in a key management service. It is run with `create`, `get ID` or `destroy ID`.
+    pub key_command: PathBuf,
+    /// The file with the node's copy of the key ring. No backup can be read without a copy. Empty: KEYRING in the data directory.
+    pub key_ring: PathBuf,
+}
+
+impl EncryptionSection {
+    /// Returns the source of cluster keys and the key ring's path, if the node encrypts.
+    pub(crate) fn sources(&self, data_dir: &Path) -> Option<(ClusterKeys, PathBuf)> {
+        let set = |path: &PathBuf| (!path.as_os_str().is_empty()).then(|| path.clone());
+        let keys = set(&self.key_dir)
+            .map(ClusterKeys::Directory)
+            .or_else(|| set(&self.key_command).map(ClusterKeys::Command))?;
+        Some((keys, set(&self.key_ring).unwrap_or_else(|| data_dir.join("KEYRING"))))
+    }
+}

@@ -1,0 +1,73 @@
+//! Checks a server's certificate.
+//!
+//! A node's address may change at any time, so it proves nothing. If the cluster is known, the certificate must name a node of that
+//! cluster instead. Only a client that trusts another authority and has no certificate compares host names, like any other TLS client.
+
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+
+use crate::Certificate;
+
+/// Returns the only crypto provider.
+// rustls prefers AWS-LC, whose build takes minutes (docs/decisions/0050).
+#[allow(deprecated)]
+pub(crate) fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
+#[derive(Debug)]
+pub(crate) struct NodeVerifier {
+    pub(crate) roots: Arc<RootCertStore>,
+    pub(crate) cluster_id: Option<String>,
+    pub(crate) algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for NodeVerifier {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let parsed = ParsedCertificate::try_from(own)?;
+        verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)?;
+        let certificate = Certificate::from_der(own).map_err(|error| Error::General(error.to_string()))?;
+        match self.cluster_id.as_deref() {
+            _ if certificate.node_id().is_none() => Err(Error::General("the certificate names no node".to_owned())),
+            None => verify_server_name(&parsed, name),
+            Some(expected) if certificate.cluster_id() == Some(expected) => Ok(()),
+            Some(expected) => Err(Error::General(format!("the node does not belong to cluster {expected}"))),
+        }?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}

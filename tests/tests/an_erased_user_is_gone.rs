@@ -1,0 +1,136 @@
+//! Erasing a user destroys their data on every node and in every backup, and nobody else's.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use cirrus_proto::internal::v1::node_client::NodeClient;
+use cirrus_proto::internal::v1::restore_user::Step;
+use cirrus_proto::internal::v1::{Command, ExecuteRequest, RestoreUser, command, execute_request};
+use cirrus_tests::backups::{files_below, moment, wait_archived};
+use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::outcome::TestResult;
+use cirrus_tests::wait::eventually;
+
+const LIBRARY: &str = "function note(key, text)
+    kv.put(key .. '.value', text)
+    sql.exec('main', 'CREATE TABLE IF NOT EXISTS notes (body)')
+    sql.exec('main', 'INSERT INTO notes VALUES (?)', text)
+    return text .. ' reply'
+end";
+
+/// Compression leaves this as it is.
+fn marker(user: &str) -> String {
+    format!("{user}-Zq7xK2mVw9RtYb4HnC6jLp")
+}
+
+fn files_with(directory: &Path, text: &str) -> Result<usize> {
+    let has_text =
+        |file: &&std::path::PathBuf| String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()).contains(text);
+    Ok(files_below(directory)?.iter().filter(has_text).count())
+}
+
+async fn fill(cluster: &TestCluster) -> Result<String> {
+    let client = cluster.client(true).await?;
+    client.upload_library("notes", LIBRARY).await?;
+    let note = async |user: &str| client.call("notes.note", format!("{{{user}}}"), vec![marker(user).into()]).await;
+    tokio::try_join!(note("ada"), note("bob"))?;
+    let url = cluster.begin_archive().await?;
+    tokio::try_join!(note("ada"), note("bob"))?;
+    wait_archived(cluster).await?;
+    Ok(url)
+}
+
+fn copy(from: &Path, to: &Path) -> Result<()> {
+    ensure!(std::process::Command::new("cp").arg("-r").arg(from).arg(to).status()?.success(), "cp failed");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
+    let options = |nodes, encrypted| ClusterOptions { nodes, shards: 2, encrypted, ..Default::default() };
+    let plain = TestCluster::start(options(1, false)).await?;
+    let url = fill(&plain).await?;
+    assert!(files_with(plain.data_directory(1)?, &marker("ada"))? > 0 && files_with(url.as_ref(), &marker("ada"))? > 0);
+    assert!(plain.command_line().fails(&["erase-user", "ada", "--yes"]).await?.contains("encrypt"));
+
+    let mut cluster = TestCluster::start(options(3, true)).await?;
+    let (url, cirrus) = (fill(&cluster).await?, cluster.command_line());
+    let (before, before_ms) = (cluster.contents().await?, moment().await?.to_string());
+    assert_eq!(cirrus.succeeds(&["get", "{ada}.value", "--at", &before_ms]).await?.trim(), marker("ada"));
+    let old_ring = std::fs::read(cluster.data_directory(1)?.join("KEYRING"))?;
+    cluster.wait_spread().await?;
+    cluster.kill9(3).await?;
+    assert!(cirrus.fails(&["erase-user", "ada"]).await?.contains("--yes"));
+    let erased = cirrus.run(&["erase-user", "ada", "--yes"]).await?;
+    assert!(
+        erased.code == 1 && erased.output.contains("Node 3 STILL HAS") && erased.output.contains(&url),
+        "{erased:?}"
+    );
+    cluster.restart(3).await?;
+    eventually("node 3 has destroyed the key", async || {
+        let status = cirrus.run(&["key", "status"]).await?;
+        ensure!(status.code == 0, "{status:?}");
+        Ok(())
+    })
+    .await?;
+    cluster.wait_spread().await?;
+    let others: Vec<_> = before.iter().filter(|line| !line.contains("ada")).cloned().collect();
+    assert_eq!((before.len() - others.len(), cluster.contents().await?), (2, others.clone()));
+    assert!(!cirrus.run(&["get", "{ada}.value", "--at", &before_ms]).await?.output.contains(&marker("ada")));
+    assert_eq!(files_with(cluster.directory()?, &marker("ada"))?, 0);
+
+    // A restore of the user that began before the erasure does not bring the data back.
+    let step = RestoreUser { user: "ada".into(), token: 1, step: Some(Step::GuardCreationsOnly(true)), erasures: 0 };
+    let kind = Some(execute_request::Kind::Command(Command::own(command::Kind::RestoreUser(step))));
+    let mut leader =
+        NodeClient::connect(format!("http://{}", cluster.endpoint(cluster.leader_of("ada").await?)?)).await?;
+    let refused = leader.execute(ExecuteRequest { shard_id: cluster.shard_of("ada").await?, kind }).await;
+    assert!(format!("{refused:?}").contains("erased during the restore"), "{refused:?}");
+
+    // The name can be used again, and the keys survive a rotation, a lost disk, lost cluster keys and a crash.
+    cirrus.succeeds(&["put", "{ada}.new", "again"]).await?;
+    cirrus.succeeds(&["key", "rotate"]).await?;
+    cluster.kill9(2).await?;
+    cluster.wipe(2)?;
+    cluster.restart(2).await?;
+    cluster.wait_ready().await?;
+    for node_id in cluster.node_ids() {
+        let keys = cluster.key_directory(node_id)?;
+        files_below(&keys)?.iter().try_for_each(std::fs::remove_file)?;
+        eventually("the node replaces a lost cluster key", async || {
+            let status = cirrus.run(&["key", "status"]).await?.output;
+            ensure!(
+                files_below(&keys)?.iter().filter_map(|file| file.file_stem()?.to_str()).any(|id| status.contains(id))
+            );
+            Ok(())
+        })
+        .await?;
+    }
+    cluster.kill9_all().await?;
+    cluster.start_all().await?;
+    assert_eq!(cirrus.succeeds(&["get", "{ada}.new"]).await?.trim(), "again");
+    assert_eq!(cirrus.succeeds(&["get", "{bob}.value"]).await?.trim(), marker("bob"));
+    cluster.identical_replicas(vec![]).await?;
+    assert_eq!(files_below(&cluster.key_directory(1)?)?.len(), 1, "an old cluster key is left");
+
+    // A backup needs a copy of the key ring, and a copy from before the erasure is useless.
+    let stranger = TestCluster::start(options(1, true)).await?;
+    assert!(stranger.command_line().fails(&["restore", &url, "--at", &before_ms]).await?.contains("key ring"));
+    let mut heir = TestCluster::prepare(options(1, true))?;
+    let ring = heir.data_directory(1)?.join("KEYRING");
+    copy(&cluster.key_directory(1)?, &heir.key_directory(1)?)?;
+    std::fs::create_dir(heir.data_directory(1)?)?;
+    std::fs::write(&ring, old_ring)?;
+    heir.start_again(1)?;
+    eventually("the node says that it cannot open the key ring", async || {
+        ensure!(heir.http_get(1, "/readyz").await?.1.contains("cannot open"));
+        Ok(())
+    })
+    .await?;
+    heir.kill9(1).await?;
+    copy(&cluster.data_directory(1)?.join("KEYRING"), &ring)?;
+    heir.start_all().await?;
+    let restored = heir.command_line().run(&["restore", &url, "--at", &before_ms]).await?;
+    assert_eq!((restored.code, heir.contents().await?), (0, others), "{restored:?}");
+    Ok(())
+}

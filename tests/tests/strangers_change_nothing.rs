@@ -1,0 +1,316 @@
+//! Whoever has no rights changes nothing, whatever bytes they send to a method, to the link or to the HTTP port.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use cirrus_machine::{Connector, Socket};
+use cirrus_proto::internal::v1::link_frame::Body;
+use cirrus_proto::internal::v1::{self as internal, command};
+use cirrus_proto::v1::PutRequest;
+use cirrus_tests::backups::moment;
+use cirrus_tests::cluster::TestCluster;
+use cirrus_tests::outcome::TestResult;
+use cirrus_tests::wait::PATIENCE;
+use cirrus_tls::{Files, Holder, NewKey, Order, Tls};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use prost::Message as _;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use prost_types::field_descriptor_proto::Type;
+use prost_types::{DescriptorProto, FileDescriptorSet};
+use rand::Rng as _;
+use rand::seq::IndexedRandom as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
+
+/// Names that exist in the cluster, so that the requests would have an effect.
+const WORDS: [&str; 6] = ["victim", "admin", "shop", "shop.add", "DROP TABLE notes", "allow all"];
+
+/// Damages three of four packets in a few places.
+fn mutate(mut packet: Vec<u8>) -> Vec<u8> {
+    let mut random = rand::rng();
+    for _ in 0..random.random_range(0..4) {
+        let at = random.random_range(0..=packet.len());
+        match (random.random_range(0..8), packet.get_mut(at)) {
+            (0..=3, Some(byte)) => *byte ^= 1 << random.random_range(0..8),
+            (4, Some(byte)) => *byte = 0xff,
+            (5, _) => packet.truncate(at),
+            (6, _) => packet.extend_from_within(at..),
+            _ => packet.insert(at, random.random()),
+        }
+    }
+    packet
+}
+
+/// All methods, and the types of the public ones' requests.
+struct Api {
+    methods: Vec<(String, String)>,
+    messages: HashMap<String, DescriptorProto>,
+}
+
+impl Api {
+    fn new() -> Result<Api> {
+        let (mut methods, mut messages) = (Vec::new(), HashMap::new());
+        for file in FileDescriptorSet::decode(cirrus_proto::PUBLIC_FILE_DESCRIPTOR_SET)?.file {
+            messages.extend(file.message_type.iter().map(|one| (format!(".cirrus.v1.{}", one.name()), one.clone())));
+            for service in &file.service {
+                let path = |method: &str| format!("/cirrus.v1.{}/{method}", service.name());
+                methods.extend(service.method.iter().map(|one| (path(one.name()), one.input_type().to_owned())));
+            }
+        }
+        let internal = include_str!("../../proto/cirrus/internal/v1/node.proto").split("  rpc ").skip(1);
+        let names = internal.filter_map(|rest| Some(rest.split_once('(')?.0));
+        methods.extend(names.map(|name| (format!("/cirrus.internal.v1.Node/{name}"), name.to_owned())));
+        Ok(Api { methods, messages })
+    }
+
+    /// Returns a valid message with random contents.
+    fn random(&self, name: &str, depth: u32) -> Vec<u8> {
+        let (mut random, mut encoded) = (rand::rng(), Vec::new());
+        for field in self.messages.get(name).filter(|_| depth < 4).iter().flat_map(|message| &message.field) {
+            let (number, word) =
+                (field.number().unsigned_abs(), WORDS.choose(&mut random).map(|word| word.as_bytes().to_vec()));
+            let nested = match field.r#type() {
+                _ if random.random_ratio(1, 3) => continue,
+                Type::Message => self.random(field.type_name(), depth + 1),
+                Type::String | Type::Bytes => word.unwrap_or_default(),
+                Type::Double | Type::Fixed64 => continue,
+                _ => {
+                    encode_key(number, WireType::Varint, &mut encoded);
+                    encode_varint(random.random_range(0..3), &mut encoded);
+                    continue;
+                }
+            };
+            prost::encoding::bytes::encode(number, &nested, &mut encoded);
+        }
+        encoded
+    }
+}
+
+/// Somebody who connects in one way, and sends the same headers with all requests.
+struct Attacker {
+    name: &'static str,
+    connector: Connector,
+    headers: Vec<(&'static str, String)>,
+}
+
+fn connector(directory: &Path) -> Result<Connector> {
+    Ok(Tls::load(Files::at(directory))?.client_connector())
+}
+
+fn framed(prefix: &[u8], message: &[u8]) -> Vec<u8> {
+    [prefix, &(message.len() as u32).to_be_bytes(), message].concat()
+}
+
+/// Sends bytes on a new connection, and returns all that comes back. The node may close the connection at any point.
+async fn send(connector: &Connector, address: &str, packet: &[u8]) -> Result<Vec<u8>> {
+    let (mut socket, mut answer): (Socket, _) = (connector.connect(address).await?, Vec::new());
+    let exchange = async {
+        socket.write_all(packet).await?;
+        socket.shutdown().await?;
+        socket.read_to_end(&mut answer).await
+    };
+    tokio::time::timeout(PATIENCE, exchange).await.map(drop).context("the node keeps the connection open")?;
+    Ok(answer)
+}
+
+async fn open_link(
+    connector: &Connector,
+    address: &str,
+    opening: &internal::LinkOpening,
+) -> Result<internal::LinkAnswer> {
+    let answer = send(connector, address, &framed(b"\0CIRRUS2", &opening.encode_to_vec())).await?;
+    let length = u32::from_be_bytes(answer.get(8..12).context("there is no answer")?.try_into()?) as usize;
+    Ok(internal::LinkAnswer::decode(&answer[12..12 + length])?)
+}
+
+/// Returns frames with which the replica would take over a shard, and append an entry of its own.
+fn takeover(opening: &internal::LinkOpening) -> Vec<u8> {
+    let mut random = rand::rng();
+    let vote = Some(internal::Vote { term: 1_000_000, replica_id: random.random_range(1..5), committed: true });
+    let log_id = Some(internal::LogId { term: 1_000_000, index: random.random_range(0..50) });
+    let entry = internal::Entry { log_id, payload: Some(internal::entry::Payload::Blank(internal::Blank {})) };
+    let bodies = [
+        Body::Vote(internal::VoteRequest { vote, last_log_id: log_id, pre_vote: false, leader_transfer: true }),
+        Body::Append(internal::AppendRequest { vote, entries: vec![entry], ..Default::default() }),
+    ];
+    let shard_id = random.random_range(0..3);
+    let frames = bodies.into_iter().flat_map(|body| {
+        (1..5).map(move |replica_id| internal::LinkFrame {
+            shard_id,
+            replica_id,
+            call_id: replica_id,
+            body: Some(body.clone()),
+        })
+    });
+    let message = internal::LinkMessage { frames: frames.collect() };
+    [framed(b"\0CIRRUS2", &opening.encode_to_vec()), framed(b"", &message.encode_to_vec())].concat()
+}
+
+/// Sends `count` requests to every method. Returns how many of them each method has accepted.
+async fn call_all(
+    attacker: &Attacker,
+    address: &str,
+    api: &Api,
+    opening: &internal::LinkOpening,
+    count: usize,
+) -> Result<BTreeMap<String, usize>> {
+    let put = command::Kind::Put(PutRequest { key: "victim".into(), value: "forged".into(), ..Default::default() });
+    let mut accepted = BTreeMap::new();
+    for (path, request) in &api.methods {
+        let message = || match request.as_str() {
+            "Execute" => {
+                let kind = Some(internal::execute_request::Kind::Command(internal::Command::own(put.clone())));
+                internal::ExecuteRequest { shard_id: rand::random_range(0..3), kind }.encode_to_vec()
+            }
+            "Greet" | "Join" => internal::JoinRequest { from: opening.from.clone() }.encode_to_vec(),
+            name => api.random(name, 0),
+        };
+        for round in (0..count).step_by(500) {
+            let (sender, connection) = h2::client::handshake(attacker.connector.connect(address).await?).await?;
+            let connection = tokio::spawn(connection);
+            let call = async |_| {
+                let mut request =
+                    http::Request::post(format!("http://{address}{path}")).header("content-type", "application/grpc");
+                for (name, value) in &attacker.headers {
+                    request = request.header(*name, value);
+                }
+                let (response, mut body) = sender.clone().ready().await?.send_request(request.body(())?, false)?;
+                // The node may have refused the request already.
+                drop(body.send_data(Bytes::from(framed(&[0], &mutate(message()))), true));
+                anyhow::Ok(response.await?.headers().get("grpc-status").is_none_or(|code| code == "0"))
+            };
+            let outcomes: Vec<bool> = stream::iter(round..count.min(round + 500))
+                .map(call)
+                .buffer_unordered(16)
+                .try_collect()
+                .await
+                .with_context(|| format!("{path} by {}", attacker.name))?;
+            *accepted.entry(path.clone()).or_default() += outcomes.into_iter().filter(|accepted| *accepted).count();
+            connection.abort();
+        }
+    }
+    accepted.retain(|_, count| *count > 0);
+    Ok(accepted)
+}
+
+/// Returns everything that an attacker would like to change.
+async fn state(cluster: &TestCluster) -> Result<String> {
+    let (cirrus, status) = (cluster.command_line(), cluster.status().await?);
+    ensure!(status.shards.iter().all(|shard| shard.term < 1000), "a forged vote was accepted: {:?}", status.shards);
+    let nodes: Vec<_> = status.nodes.iter().map(|node| (node.node_id, &node.address)).collect();
+    let (roles, accounts) = (cirrus.json(&["role", "list"]).await?, cirrus.json(&["account", "list"]).await?);
+    Ok(format!("{nodes:?} {} {roles} {accounts} {:?}", status.shards.len(), cluster.contents().await?))
+}
+
+/// `CIRRUS_TEST_PACKETS` sets how many packets each attacker sends to each method, to the link and to the HTTP port.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mutated_packets_to_every_method_and_to_the_link_change_nothing() -> TestResult {
+    let count: usize = std::env::var("CIRRUS_TEST_PACKETS").map_or(Ok(20), |text| text.parse())?;
+    let mut cluster =
+        TestCluster::prepare(cirrus_tests::cluster::ClusterOptions { shards: 2, secure: true, ..Default::default() })?;
+    // The authority's key leaves this directory when the cluster starts.
+    let authority = Files::at(cluster.certificates("node-1")?).authority()?.context("there is no authority")?;
+    let (key, holder, now_ms) = (NewKey::generate()?, Holder::Node(9), moment().await?);
+    let issued =
+        authority.issue(&Order { holder, public_key: &key.public, hosts: &[], now_ms, lifetime_ms: 86_400_000 })?;
+    Files::at(cluster.certificates("node-9")?).install(&key, &issued)?;
+    cluster.start_all().await?;
+    let (cirrus, client) = (cluster.command_line(), cluster.client(true).await?);
+    client.put("victim", "before").await?;
+    client.upload_library("shop", "function add(key) return kv.put(key, 'called') end").await?;
+    cirrus.json(&["sql", "exec", "victim/shop", "CREATE TABLE notes (body)"]).await?;
+    let token = cluster.account("nobody", &[]).await?;
+    cirrus.succeeds(&["cert", "issue", "nobody", &cluster.certificates("nobody")?.to_string_lossy()]).await?;
+
+    // All attackers know what node 2 says to node 1. With node 2's certificate, that opens a link.
+    let (address, of) = (cluster.endpoint(1)?, |holder: &str| connector(&cluster.certificates(holder)?));
+    let greeting = async |node_id| {
+        anyhow::Ok(open_link(&of("node-3")?, &cluster.endpoint(node_id)?, &Default::default()).await?.from)
+    };
+    let to_incarnation = greeting(1).await?.and_then(|first| first.node).context("no greeting")?.incarnation;
+    let opening = internal::LinkOpening { from: greeting(2).await?, to_node_id: 1, to_incarnation };
+    assert_eq!(open_link(&of("node-2")?, &address, &opening).await?.refused, "");
+    assert!(open_link(&of("node-3")?, &address, &opening).await?.refused.contains("has the certificate of node 3"));
+
+    let as_node = || (cirrus_proto::NODE_METADATA, "2".to_owned());
+    let attackers = [
+        Attacker { name: "a stranger", connector: Connector::default(), headers: vec![as_node()] },
+        Attacker { name: "a stranger with TLS", connector: of("admin/ca.crt")?, headers: vec![as_node()] },
+        Attacker { name: "a certificate without roles", connector: of("nobody")?, headers: vec![as_node()] },
+        Attacker {
+            name: "a token without roles",
+            connector: of("admin/ca.crt")?,
+            headers: vec![("authorization", format!("Bearer {token}"))],
+        },
+        Attacker { name: "a node that is no member", connector: of("node-9")?, headers: vec![as_node()] },
+        Attacker { name: "node 3 as node 2", connector: of("node-3")?, headers: vec![as_node()] },
+    ];
+    let (api, before, http) = (Api::new()?, state(&cluster).await?, cluster.http_address(1)?.to_string());
+    for attacker in &attackers {
+        let accepted = call_all(attacker, &address, &api, &opening, count).await?;
+        eprintln!(
+            "{}: {count} requests to each of {} methods; accepted: {accepted:?}",
+            attacker.name,
+            api.methods.len()
+        );
+        // An account may ask about the cluster and about itself. A stream reports a refusal after its headers.
+        let is_harmless = |path: &String| {
+            ["/Status", "/CreateToken", "/TestAccess", "/Pipeline"].iter().any(|name| path.ends_with(name))
+        };
+        assert!(
+            accepted.keys().all(|path| attacker.name.ends_with("without roles") && is_harmless(path)),
+            "{accepted:?}"
+        );
+        let headers: String =
+            attacker.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect::<Vec<_>>().concat();
+        let put = format!("PUT /v1/keys/victim HTTP/1.1\r\nHost: {http}\r\n{headers}Content-Length: 6\r\n\r\nforged");
+        let attack = async |_| {
+            send(&attacker.connector, &address, &mutate(takeover(&opening))).await?;
+            // These connectors only speak HTTP/2 over TLS, so the HTTP port gets the credentials without it.
+            let request = mutate(put.clone().into());
+            send(&Connector::default(), &http, &request).await.map(drop)
+        };
+        stream::iter(0..count.max(100)).map(attack).buffer_unordered(8).try_collect::<()>().await?;
+        assert_eq!(state(&cluster).await?, before, "after {}", attacker.name);
+    }
+
+    // Node 3 may open a link as itself, but its votes and entries count only for its own replicas.
+    let own = internal::LinkOpening {
+        from: open_link(&of("node-2")?, &cluster.endpoint(3)?, &Default::default()).await?.from,
+        ..opening
+    };
+    assert_eq!(open_link(&of("node-3")?, &address, &own).await?.refused, "");
+    for shard in cluster.status().await?.shards {
+        // A shard's first replicas have the ids of their nodes.
+        let vote = Some(internal::Vote { term: 1_000_000, replica_id: 2, committed: true });
+        let body = Some(Body::Heartbeat(internal::AppendRequest { vote, ..Default::default() }));
+        let frame = internal::LinkFrame { shard_id: shard.shard_id, replica_id: 1, call_id: 1, body };
+        let message = internal::LinkMessage { frames: vec![frame] }.encode_to_vec();
+        send(&of("node-3")?, &address, &[framed(b"\0CIRRUS2", &own.encode_to_vec()), framed(b"", &message)].concat())
+            .await?;
+    }
+    cluster.wait_ready().await?;
+    assert_eq!(state(&cluster).await?, before);
+    cluster.identical_replicas(vec![]).await?;
+    for node_id in cluster.node_ids() {
+        assert!(!cluster.log_of(node_id)?.contains("panicked"));
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn strangers_open_only_so_many_streams() -> TestResult {
+    let cluster = TestCluster::secure(1, 1, "").await?;
+    let (address, mut watches) = (format!("http://{}", cluster.endpoint(1)?), Vec::new());
+    for _ in 0..3 {
+        let health = HealthClient::new(tonic::transport::Endpoint::from_shared(address.clone())?.connect().await?);
+        let watch = async |_| health.clone().watch(HealthCheckRequest::default()).await;
+        watches.extend(futures::future::join_all((0..400).map(watch)).await);
+        health.clone().check(HealthCheckRequest::default()).await?;
+    }
+    assert_eq!(watches.iter().flatten().count(), 1024);
+    Ok(())
+}
