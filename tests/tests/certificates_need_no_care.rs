@@ -45,7 +45,12 @@ async fn renewal_and_rotation_fail_no_request() -> TestResult {
     let with_new_token = cluster.client_with_token(&cirrus.token(&[]).await?).await?;
     with_old_token.put("during", "the rotation").await?;
     load.goes_on().await?;
-    let status = cirrus.json(&["cert", "rotate", "--finish"]).await?;
+    // The command is refused while a node is too slow to answer.
+    let status: serde_json::Value = eventually("the rotation is finished", async || {
+        let run = cirrus.run(&["cert", "rotate", "--finish", "-o", "json"]).await?;
+        serde_json::from_str(&run.output).context(run.errors)
+    })
+    .await?;
     assert_eq!((&status["authority"], &status["rotating"]), (&2.into(), &false.into()));
     assert!(old.put("before", "the rotation").await.is_err(), "an open connection keeps a certificate valid");
     assert!(with_old_token.put("after", "the rotation").await.is_err(), "a former node could have forged this token");

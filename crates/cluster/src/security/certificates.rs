@@ -190,8 +190,11 @@ impl ClusterNode {
         request: RotateAuthorityRequest,
         deadline: Instant,
     ) -> Result<RotateAuthorityResponse, Failure> {
-        let present = authority_in(&self.secrets()?)?.number();
+        let authority = authority_in(&self.secrets()?)?;
+        let (present, is_rotating) = (authority.number(), !authority.stored().previous.is_empty());
+        // Finishing closes the nodes' old connections. A retry must not take that for a node without a new certificate.
         if request.finish
+            && is_rotating
             && let Some(node) =
                 self.describe_nodes(0, deadline).await.into_iter().find(|node| node.authority != present)
         {
