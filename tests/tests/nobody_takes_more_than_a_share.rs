@@ -67,10 +67,9 @@ async fn a_caller_who_takes_everything_waits_for_the_others() -> TestResult {
     let cluster = TestCluster::secure(3, 4, "").await?;
     let (admin, token) = (cluster.client(true).await?, cluster.account("hog", &["allow read,write,call"]).await?);
     let config = cluster.config_as(&Credentials { token: Some(token), ..cluster.anonymous()? })?;
-    let hogs = try_join_all(
-        (0..4).map(|_| Client::connect(ClientConfig { timeout: Duration::from_secs(2), ..config.clone() })),
-    )
-    .await?;
+    let config = ClientConfig { timeout: Duration::from_secs(2), ..config };
+    let connect = |_| eventually("the hog connects", async || Ok(Client::connect(config.clone()).await?));
+    let hogs = try_join_all((0..4).map(connect)).await?;
     let (mut others, large) = (Vec::new(), Bytes::from_iter((0..1_000_000).map(|_| rand::random::<u8>())));
     admin.upload_library("hog", "function endless(key) while true do end end").await?;
     for number in 0..64 {

@@ -9,6 +9,7 @@ use cirrus_client::{Client, ClientConfig, Credentials};
 
 use super::{ClusterOptions, REQUEST_TIMEOUT, TestCluster, cirrus_binary};
 use crate::command_line::CommandLine;
+use crate::wait::eventually;
 
 impl TestCluster {
     /// Starts a cluster with TLS and roles.
@@ -73,7 +74,8 @@ impl TestCluster {
     /// Creates a client that has only a token.
     pub async fn client_with_token(&self, token: &str) -> Result<Client> {
         let credentials = Credentials { token: Some(token.to_owned()), ..self.anonymous()? };
-        Ok(Client::connect(self.config_as(&credentials)?).await?)
+        // On a busy machine, a handshake may take longer than a client waits.
+        eventually("a client connects", async || Ok(Client::connect(self.config_as(&credentials)?).await?)).await
     }
 
     /// Returns the command line for somebody who has no certificate, but these environment variables.
