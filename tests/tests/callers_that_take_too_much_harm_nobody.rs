@@ -37,6 +37,8 @@ const GROWTH_MAX: u64 = 300 * MIB;
 const GAP_MAX: Duration = Duration::from_secs(5);
 /// Maximum time to wait until the node answers, or closes a connection.
 const WITHIN: Duration = Duration::from_secs(60);
+/// With fair shares, the node may refuse all gets of a second reader. No answer would then wait for it, and its connection would stay.
+const UNREAD_ANSWERS: &str = "[limits]\nanswer_idle_ms = 4000\nfair_shares = false\n";
 
 /// Sends a request. If the node refuses it because too many others are waiting, sends it again after the delay that the node asks for, as
 /// clients should. This delay counts towards [`GAP_MAX`].
@@ -237,7 +239,7 @@ async fn take(mut body: RecvStream) -> Result<(usize, String)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_leaves_its_answers_lying() -> TestResult {
-    let mut cluster = one_node("[limits]\nanswer_idle_ms = 4000\n").await?;
+    let mut cluster = one_node(UNREAD_ANSWERS).await?;
     cluster.node(1)?.put("large", vec![b'x'; MIB as usize]).await?;
     let before = cluster.resident_bytes(1)?;
     let others = Others::start(&cluster)?;
@@ -288,7 +290,7 @@ fn get_large(id: u64) -> PipelineRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_leaves_a_pipelines_answers_lying() -> TestResult {
-    let cluster = one_node("[limits]\nanswer_idle_ms = 4000\n").await?;
+    let cluster = one_node(UNREAD_ANSWERS).await?;
     cluster.node(1)?.put("large", vec![b'x'; MIB as usize]).await?;
     let before = cluster.resident_bytes(1)?;
     let others = Others::start(&cluster)?;
