@@ -1,12 +1,12 @@
 //! The catalog's roles, accounts and quotas, in the form in which decisions are made.
 
-use std::collections::HashMap;
 use std::fmt;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Caller, CallerKind, StoredAccess, StoredAccount};
 use cirrus_proto::v1::{Quota, Role};
 use cirrus_proto::{Failure, Reason, time};
+use hashbrown::HashMap;
 
 use crate::rule::Variables;
 use crate::{Action, Resource, Rule, unauthenticated};

@@ -123,7 +123,7 @@ impl fmt::Display for Resource<'_> {
 
 impl<'a> Resource<'a> {
     /// Returns the user who owns all of the resource, if there is one.
-    pub(crate) fn user(&self) -> Option<&'a [u8]> {
+    pub fn user(&self) -> Option<&'a [u8]> {
         match *self {
             Resource::Key(key) | Resource::Call { key, .. } => Some(routing_key(key)),
             // Without a complete hash tag, longer keys belong to other users.

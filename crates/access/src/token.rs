@@ -4,15 +4,13 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use cirrus_proto::internal::v1::{Caller, CallerKind, StoredSecrets};
 use cirrus_proto::v1::CreateTokenRequest;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, TOKEN_PREFIX};
 use prost::Message as _;
 use ring::hmac;
 
 use crate::changes::ROLES_MAX;
 use crate::unauthenticated;
 
-/// Every token begins with this, so that scanners for leaked secrets can find it.
-pub const PREFIX: &str = "cirrus_token_";
 const HOUR_MS: u64 = 60 * 60 * 1000;
 /// The longest life of a token.
 pub const TTL_MAX_MS: u64 = 30 * 24 * HOUR_MS;
@@ -73,7 +71,7 @@ pub fn derive(parent: &Caller, request: &CreateTokenRequest, id: u64, now_ms: u6
 pub fn sign(key: &[u8], caller: &Caller) -> String {
     let mut bytes = caller.encode_to_vec();
     bytes.extend_from_slice(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), &bytes).as_ref());
-    format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))
+    format!("{TOKEN_PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))
 }
 
 /// Returns a token's caller. It may have expired, or may have been revoked.
@@ -91,7 +89,7 @@ pub fn verify(secrets: &StoredSecrets, token: &str) -> Result<Caller, Failure> {
 }
 
 fn signed_by(key: &[u8], token: &str) -> Option<Caller> {
-    let bytes = BASE64_URL_SAFE_NO_PAD.decode(token.strip_prefix(PREFIX)?).ok()?;
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(token.strip_prefix(TOKEN_PREFIX)?).ok()?;
     let (caller, signature) = bytes.split_last_chunk::<SIGNATURE_BYTES>()?;
     hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), caller, signature).ok()?;
     // Anybody could sign with an empty key, and a former node could sign what `derive` never returns.

@@ -1,43 +1,8 @@
-//! `cirrus`, the only binary: starts nodes, and sends them requests.
-//!
-//! This crate owns the command line ([`arguments`]), the output ([`output`], [`failure`]) and one module for each command ([`commands`]).
-//! `cirrus serve` runs a node with `cirrus_server::run`; all other commands are clients of nodes.
-//!
-//! Invariants:
-//! - Standard output contains only the answer; errors go to standard error, with exit status 2.
-//! - Exit status 1 means a negative answer: for example, `get` found no value, or a condition did not hold.
-//! - With `-o json`, answers and errors are JSON. Bytes that are not UTF-8 are printed as base64, in a field whose name says so, such as
-//!   `key_base64`.
-//! - `get` and `proc call` print text without quotation marks, so that a shell can use it.
-
-mod arguments;
-mod commands;
-mod export_format;
-mod failure;
-mod idle_polling;
-mod json_arguments;
-mod library_directory;
-mod library_tests;
-mod moments;
-mod output;
-mod scheduling;
-mod schema_directory;
-mod version;
-
-use std::process::ExitCode;
-
-use clap::Parser as _;
-
-use crate::arguments::Cli;
+//! The program `cirrus`. Its code is a library, so that the fuzz targets can reach the importers.
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-fn main() -> ExitCode {
-    let cli = Cli::parse();
-    let format = cli.global.output;
-    match commands::run(cli) {
-        Ok(code) => code,
-        Err(error) => error.report(format),
-    }
+fn main() -> std::process::ExitCode {
+    cirrus_cli::run()
 }

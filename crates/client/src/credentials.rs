@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use cirrus_proto::Failure;
+use cirrus_proto::{Failure, TOKEN_METADATA, TOKEN_PREFIX};
 use cirrus_tls::{Files, Tls};
-use http::HeaderValue;
+use http::header::AUTHORIZATION;
+use http::{HeaderName, HeaderValue};
 use parking_lot::RwLock;
 
 use crate::{ClientConfig, ClientError};
@@ -42,9 +43,15 @@ impl Credentials {
     }
 }
 
-/// The header `authorization` of all requests. Clones share it, so a program can replace a token before it expires.
-#[derive(Clone, Debug, Default)]
-pub struct Authorization(Arc<RwLock<Option<HeaderValue>>>);
+/// The header with the token or the password of all requests. Clones share it, so a program can replace a token before it expires.
+#[derive(Clone, Default)]
+pub struct Authorization(Arc<RwLock<Option<(HeaderName, HeaderValue)>>>);
+
+impl std::fmt::Debug for Authorization {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Authorization").finish_non_exhaustive()
+    }
+}
 
 impl Authorization {
     /// Makes all later requests carry a token.
@@ -55,19 +62,24 @@ impl Authorization {
         if token.trim().is_empty() {
             return Err(Failure::invalid_field("token", "is empty; to use no token, unset CIRRUS_TOKEN").into());
         }
-        self.set(&format!("Bearer {}", token.trim()))
+        let name = if token.trim().starts_with(TOKEN_PREFIX) {
+            HeaderName::from_static(TOKEN_METADATA)
+        } else {
+            AUTHORIZATION
+        };
+        self.set(name, &format!("Bearer {}", token.trim()))
     }
 
-    fn set(&self, text: &str) -> Result<(), ClientError> {
-        let mut header =
+    fn set(&self, name: HeaderName, text: &str) -> Result<(), ClientError> {
+        let mut value =
             HeaderValue::from_str(text).map_err(|_| Failure::invalid_field("token", "contains a control character"))?;
-        // This keeps it out of debug output.
-        header.set_sensitive(true);
-        *self.0.write() = Some(header);
+        // A sensitive value is never compressed.
+        value.set_sensitive(name == AUTHORIZATION);
+        *self.0.write() = Some((name, value));
         Ok(())
     }
 
-    pub(crate) fn header(&self) -> Option<HeaderValue> {
+    pub(crate) fn header(&self) -> Option<(HeaderName, HeaderValue)> {
         self.0.read().clone()
     }
 }
@@ -86,11 +98,35 @@ impl ClientConfig {
         match (&credentials.token, &credentials.password) {
             (Some(token), _) => self.authorization.set_token(token)?,
             (None, Some((account, password))) => {
-                self.authorization
-                    .set(&format!("Basic {}", BASE64_STANDARD.encode(format!("{account}:{password}"))))?;
+                self.authorization.set(
+                    AUTHORIZATION,
+                    &format!("Basic {}", BASE64_STANDARD.encode(format!("{account}:{password}"))),
+                )?;
             }
             (None, None) => {}
         }
         Ok(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn only_the_clusters_tokens_may_be_compressed_and_no_secret_is_printed() {
+        let token = |text: &str| Credentials { token: Some(text.to_owned()), ..Credentials::default() };
+        let password =
+            Credentials { password: Some(("ada".to_owned(), "secret".to_owned())), ..Credentials::default() };
+        for (credentials, is_compressed) in
+            [(token("cirrus_token_secret"), true), (token("a.secret.jwt"), false), (password, false)]
+        {
+            let config = ClientConfig::new(["node:7100"]).with_credentials(&credentials).unwrap();
+            let (name, value) = config.authorization.header().unwrap();
+            assert_eq!((name == AUTHORIZATION, value.is_sensitive()), (!is_compressed, !is_compressed));
+            assert!(!format!("{config:?} {credentials:?}").contains("secret"));
+        }
     }
 }

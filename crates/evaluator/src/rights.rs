@@ -224,11 +224,11 @@ impl Rights {
         self.decide(&self.policy.read(), caller, true, needs)
     }
 
-    /// Like [`Rights::check`], but only a denial is recorded, since the request was allowed before.
+    /// Like [`Rights::check`], but the audit log only gets a denial. This is for repeated checks, and for requests that only look.
     ///
     /// # Errors
     /// Like [`Rights::check`].
-    pub fn check_again(
+    pub fn check_quietly(
         &self,
         policy: &Policy,
         caller: &Caller,
@@ -241,7 +241,7 @@ impl Rights {
         &self,
         policy: &Policy,
         caller: &Caller,
-        is_first: bool,
+        audits_allowed: bool,
         needs: impl FnOnce(Check<'_>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         self.check_caller(policy, caller, "a request")?;
@@ -253,7 +253,7 @@ impl Rights {
             if !decision.allowed {
                 self.check_caught_up(caller)?;
             }
-            if is_first || !decision.allowed { self.enforce(caller, decision, action, &resource) } else { Ok(()) }
+            if audits_allowed || !decision.allowed { self.enforce(caller, decision, action, &resource) } else { Ok(()) }
         })
     }
 

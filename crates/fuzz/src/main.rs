@@ -23,7 +23,7 @@ use prost::Message as _;
 
 type Target = fn(&[u8]);
 
-const TARGETS: [(&str, Target); 15] = [
+const TARGETS: [(&str, Target); 19] = [
     ("request", request),
     ("link", cirrus_replication::fuzz_link),
     ("http", http),
@@ -39,6 +39,10 @@ const TARGETS: [(&str, Target); 15] = [
     ("database", database),
     ("archive", cirrus_archive::fuzz_file),
     ("keys", keys),
+    ("audit", cirrus_server::fuzz_audit_file),
+    ("config", cirrus_server::config::fuzz_file),
+    ("lines", cirrus_cli::fuzz_lines),
+    ("cabinet", cirrus_cli::fuzz_tokyo_cabinet),
 ];
 
 static TARGET: LazyLock<Target> = LazyLock::new(|| {
@@ -94,7 +98,7 @@ fn credentials(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     token::verify(
         &StoredSecrets { token_key: "key".into(), ..Default::default() },
-        &format!("{}{text}", token::PREFIX),
+        &format!("{}{text}", cirrus_proto::TOKEN_PREFIX),
     );
     cirrus_tls::invitation::decode(&text);
     for keys in [KEYS, bytes].into_iter().flat_map(jwt::PublicKeys::parse) {

@@ -77,9 +77,12 @@ fn declaration(
     exports: &[String],
 ) -> Result<Option<ProcedureDeclaration>, Failure> {
     let mut declaration = ProcedureDeclaration::default();
-    let is_declaration = |(_, text): &&(u32, &str)| tag(text).is_some_and(|(tag, _)| tag == "procedure");
-    if block.iter().find(is_declaration).is_none() {
-        return Ok(None);
+    let line_of = |wanted| block.iter().find(|(_, text)| tag(text).is_some_and(|(tag, _)| tag == wanted));
+    if line_of("procedure").is_none() {
+        // Other tools use tags such as @param too, but only Cirrus has @reach.
+        let alone =
+            |(line, _): &(u32, &str)| Err(invalid(library, *line, "@reach needs @procedure NAME in the same comment"));
+        return line_of("reach").map_or(Ok(None), alone);
     }
     let mut description: Vec<&str> = Vec::new();
     for &(line, text) in block {
@@ -248,6 +251,7 @@ function read() end
             ("\n---@procedure gone", "lib:2: @procedure \"gone\", but the library exports no such function"),
             ("---@procedure read\n---@procedure reserve", "lib:2: a second @procedure in one comment"),
             ("---@procedure read\n\n---@procedure read", "lib:3: read is declared twice"),
+            ("\n---@reach shard", "lib:2: @reach needs @procedure"),
             ("---@procedure read\n---@readonly", "lib:2: unknown tag"),
             ("---@procedure read\n---@param x int", "lib:2: @param NAME TYPE: the type is one of any, boolean,"),
             ("---@procedure read\n---@param", "lib:2: @param NAME TYPE"),

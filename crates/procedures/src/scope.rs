@@ -10,9 +10,7 @@ pub trait KeyScope {
     fn check(&self, key: &[u8]) -> Result<(), Failure>;
 
     /// Fails if the call may read the key, but not change it.
-    fn check_write(&self, _key: &[u8]) -> Result<(), Failure> {
-        Ok(())
-    }
+    fn check_write(&self, key: &[u8]) -> Result<(), Failure>;
 
     /// Whether a scan shows a key of the shard.
     fn shows(&self, _key: &[u8]) -> bool {
@@ -38,6 +36,10 @@ pub trait KeyScope {
 impl<F: Fn(&[u8]) -> Result<(), Failure>> KeyScope for F {
     fn check(&self, key: &[u8]) -> Result<(), Failure> {
         self(key)
+    }
+
+    fn check_write(&self, _key: &[u8]) -> Result<(), Failure> {
+        Ok(())
     }
 }
 
@@ -73,5 +75,9 @@ impl KeyScope for ShardScope<'_> {
             ),
         )
         .with("key", key))
+    }
+
+    fn check_write(&self, _key: &[u8]) -> Result<(), Failure> {
+        Ok(())
     }
 }

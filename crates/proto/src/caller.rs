@@ -1,8 +1,10 @@
 //! Callers, and the commands and queries that carry them.
 
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::BuildHasher as _;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
+use hashbrown::DefaultHashBuilder;
 
 use crate::internal::v1::{Caller, CallerKind, Command, Query, command, query};
 
@@ -34,13 +36,10 @@ impl Caller {
     }
 
     /// Returns the number under which the caller's share of a node is counted; `None` if the caller is anonymous. All tokens of an account
-    /// have one share, so that nobody gets more by deriving tokens.
+    /// have one share, so that nobody gets more by deriving tokens. The number is only valid in this process.
     pub fn share_id(&self) -> Option<u64> {
-        (!self.is_anonymous()).then(|| {
-            let mut hasher = DefaultHasher::new();
-            (self.kind, &self.name).hash(&mut hasher);
-            hasher.finish()
-        })
+        static HASHER: LazyLock<DefaultHashBuilder> = LazyLock::new(DefaultHashBuilder::default);
+        (!self.is_anonymous()).then(|| HASHER.hash_one((self.kind, &self.name)))
     }
 }
 

@@ -80,3 +80,10 @@ pub const NODE_METADATA: &str = "cirrus-node";
 
 /// Metadata key of a request that a node forwards. Its value is the encoded `Caller`. It counts only if a member of the cluster sends it.
 pub const CALLER_METADATA: &str = "cirrus-caller-bin";
+
+/// Metadata key that stands in for `authorization` if the value is one of the cluster's tokens. HTTP/2 libraries send `authorization` in
+/// full with every request, but other headers only once. Compression would help an attacker to guess a password, but not a token.
+pub const TOKEN_METADATA: &str = "cirrus-authorization";
+
+/// Every token of a cluster begins with this, so that scanners for leaked secrets can find it.
+pub const TOKEN_PREFIX: &str = "cirrus_token_";

@@ -275,14 +275,14 @@ impl<E: Evaluator> Bench<E> {
             };
             let result = match evaluated {
                 Ok(reply) => Ok(reply),
-                Err(Stopped::TooLong) if place == Place::Shared || leading.has_old_keys(&self.state) => {
+                Err(Stopped::NeedsOwnThread) if place == Place::Shared || leading.has_old_keys(&self.state) => {
                     envelope.put_off();
                     self.has_put_off = true;
                     self.places.take_back();
                     waiting.push_front(envelope);
                     break;
                 }
-                Err(Stopped::TooLong) => Err(Failure::internal("a command gave up its own thread")),
+                Err(Stopped::NeedsOwnThread) => Err(Failure::internal("a command gave up its own thread")),
                 Err(Stopped::Failed(failure)) if is_final(failure.reason) => {
                     envelope.answer(Err(failure));
                     continue;
@@ -325,7 +325,7 @@ impl<E: Evaluator> Bench<E> {
         let checked = split::check_slots(&envelope.command, &mut transaction).map_err(Stopped::from);
         let evaluated = checked.and_then(|()| evaluator.evaluate(&envelope.command, &mut transaction, place));
         if memory.needs_disk() || leading.has_old_keys(&self.state) {
-            return Err(Stopped::TooLong);
+            return Err(Stopped::NeedsOwnThread);
         }
         batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
         let evaluated = evaluated?;

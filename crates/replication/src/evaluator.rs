@@ -48,8 +48,8 @@ impl Evaluator for Box<dyn Evaluator> {
 /// The thread on which a command is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// A runtime thread. A command that takes longer than a few milliseconds there must return [`Stopped::TooLong`]. Reads that would need
-    /// the disk fail with INTERNAL, and the command is evaluated again.
+    /// A runtime thread. A command that takes longer than a few milliseconds there must return [`Stopped::NeedsOwnThread`]. Reads that
+    /// would need the disk fail with INTERNAL, and the command is evaluated again.
     Shared,
     /// The shard's own thread.
     Own,
@@ -60,8 +60,8 @@ pub enum Place {
 pub enum Stopped {
     /// The command failed.
     Failed(Failure),
-    /// The command takes too long for [`Place::Shared`]: evaluate it again on the shard's own thread.
-    TooLong,
+    /// The command would block a [`Place::Shared`] thread, because it runs long or must wait: evaluate it again on the shard's own thread.
+    NeedsOwnThread,
 }
 
 impl From<Failure> for Stopped {

@@ -1,7 +1,6 @@
 //! Limits how many requests or streams of a kind run at the same time. Above the limit, new ones are refused immediately, with a retry
 //! delay.
 
-use std::collections::HashMap;
 use std::hash::BuildHasher as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,6 +8,7 @@ use std::time::Duration;
 
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::{Failure, Reason};
+use hashbrown::HashMap;
 use metrics::Gauge;
 use parking_lot::Mutex;
 

@@ -61,7 +61,7 @@ impl Watched {
     /// Leaves out what the caller may not read. Fails if it has lost its right to the whole stream.
     fn allowed_part(&self, mut message: FollowResponse) -> Result<FollowResponse, Failure> {
         let (rights, policy) = (self.edge.gate.rights(), self.edge.gate.rights().policy());
-        rights.check_again(&policy, &self.caller, |check| check(Action::Read, self.resource()))?;
+        rights.check_quietly(&policy, &self.caller, |check| check(Action::Read, self.resource()))?;
         let may_read = |resource: Resource<'_>| policy.decide(&self.caller, Action::Read, &resource).allowed;
         message.changes.retain_mut(|change| {
             change.keys.retain(|key| key.pair.as_ref().is_some_and(|pair| may_read(Resource::Key(&pair.key))));

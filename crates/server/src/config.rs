@@ -204,6 +204,10 @@ impl ServerConfig {
         for (key, path) in [("tls.dir", &flags.tls_dir), ("encryption.key_dir", &flags.key_dir)] {
             figment = path.iter().fold(figment, |figment, path| figment.merge(Serialized::default(key, path)));
         }
+        Self::extract(&figment)
+    }
+
+    fn extract(figment: &Figment) -> Result<ServerConfig, ConfigError> {
         let mut config: ServerConfig = figment.extract().map_err(Box::new)?;
         if !config.invitation.is_empty() {
             let invalid =
@@ -213,6 +217,13 @@ impl ServerConfig {
         validation::validate(&config)?;
         Ok(config)
     }
+}
+
+/// A fuzz target (crates/fuzz).
+#[doc(hidden)]
+pub fn fuzz_file(contents: &[u8]) {
+    let file = Toml::string(&String::from_utf8_lossy(contents));
+    drop(ServerConfig::extract(&Figment::from(Serialized::defaults(ServerConfig::default())).merge(file)));
 }
 
 /// Reads either a list, or a string in which commas separate the items.

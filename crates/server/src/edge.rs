@@ -23,7 +23,7 @@ use crate::answers;
 use crate::deadline::DeadlinePolicy;
 use crate::observation::Rpc;
 use crate::places::Origin;
-use crate::security::{Gate, caller_of};
+use crate::security::Gate;
 use crate::traces;
 
 /// A request that exceeds its share is not refused sooner than this.
@@ -93,8 +93,8 @@ impl Edge {
         let observation = rpc.begin();
         let span = traces::rpc_span(rpc.name(), request.metadata());
         let outcome = async {
-            let (metadata, extensions, message) = request.into_parts();
-            let caller = caller_of(&extensions);
+            let (metadata, mut extensions, message) = request.into_parts();
+            let caller = extensions.remove::<Caller>().unwrap_or_default();
             let _admitted = self.requests.admit_for(&caller)?;
             let origin = extensions.get::<Origin>();
             let arrival = self.arrival(caller, observation.started(), &metadata, origin)?;

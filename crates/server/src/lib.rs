@@ -70,5 +70,6 @@ mod whole_messages;
 pub use cirrus_cluster::{DATA_FORMAT, doctor};
 pub use config::{ConfigError, Flags, Scheduling, ServerConfig};
 pub use http::fuzz_address;
+pub use security::fuzz_audit_file;
 pub use serve::{ServeError, run};
 pub use simulated::SimulatedNode;

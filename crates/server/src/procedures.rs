@@ -46,7 +46,7 @@ handlers! {
             let (edge, caller) = (Arc::clone(&self.edge), caller_of(request.extensions()));
             let while_allowed = move |event| {
                 let (rights, resource) = (edge.gate.rights(), Resource::Request("Procedures/FollowLogs"));
-                rights.check_again(&rights.policy(), &caller, |check| check(Action::Upload, resource))?;
+                rights.check_quietly(&rights.policy(), &caller, |check| check(Action::Upload, resource))?;
                 event
             };
             Ok(Response::new(self.logs.follow(request.into_inner())?.map(while_allowed).boxed()))

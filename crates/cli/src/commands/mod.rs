@@ -10,7 +10,7 @@ mod doctor;
 mod export;
 mod get;
 mod history;
-mod import;
+pub(crate) mod import;
 mod increment;
 mod limits;
 mod lint;

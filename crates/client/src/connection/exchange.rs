@@ -30,8 +30,8 @@ impl tower_service::Service<Request<Body>> for Connection {
         if let Some(cluster) = self.cluster.get() {
             parts.headers.insert(CLUSTER, cluster.clone());
         }
-        if let Some(header) = self.authorization.header() {
-            parts.headers.insert(http::header::AUTHORIZATION, header);
+        if let Some((name, value)) = self.authorization.header() {
+            parts.headers.insert(name, value);
         }
         let body_ended = body.is_end_stream();
         match self.requests.send_request(Request::from_parts(parts, ()), body_ended) {

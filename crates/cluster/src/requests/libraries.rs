@@ -157,7 +157,7 @@ impl ClusterNode {
         kind: query::Kind,
         deadline: Instant,
     ) -> Result<Option<query_result::Kind>, Failure> {
-        let query = Query { kind: Some(kind), consistency: ReadConsistency::Linearizable.into(), caller: None };
+        let query = Query::own(kind, ReadConsistency::Linearizable);
         Ok(self.query(CATALOG_SHARD, &query, deadline, true).await?.value.kind)
     }
 
@@ -194,8 +194,8 @@ impl ClusterNode {
         loop {
             let map = self.shard_map()?;
             let required = map.shards().map(|(shard_id, slots)| {
-                let kind = Some(Kind::RequireCatalog(RequireCatalog { catalog_index, slots: Some(slots), security }));
-                self.command(shard_id, Command { kind, caller: None }, deadline, true)
+                let kind = Kind::RequireCatalog(RequireCatalog { catalog_index, slots: Some(slots), security });
+                self.command(shard_id, Command::own(kind), deadline, true)
             });
             match futures::future::try_join_all(required).await {
                 // A shard that was split off earlier has not inherited the index.

@@ -175,11 +175,7 @@ impl ClusterNode {
         query: ScheduleProgressQuery,
         deadline: Instant,
     ) -> Result<ScheduleProgressResult, Failure> {
-        let query = Query {
-            kind: Some(query::Kind::ScheduleProgress(query)),
-            consistency: ReadConsistency::Linearizable.into(),
-            caller: None,
-        };
+        let query = Query::own(query::Kind::ScheduleProgress(query), ReadConsistency::Linearizable);
         match self.query(shard_id, &query, deadline, true).await?.value.kind {
             Some(query_result::Kind::ScheduleProgress(result)) => Ok(result),
             other => Err(Failure::internal(format!("shard {shard_id} answered with {other:?}"))),

@@ -32,7 +32,7 @@ impl ClusterNode {
         }
         let apply = |access: &mut StoredAccess| {
             let before = Policy::new(access.clone())?;
-            rights.check_again(&before, caller, |check| check(Action::Access, Resource::Request(&description)))?;
+            rights.check_quietly(&before, caller, |check| check(Action::Access, Resource::Request(&description)))?;
             *access = changes::apply(&before, &change, self.now_ms())?;
             Ok(())
         };

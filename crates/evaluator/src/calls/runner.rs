@@ -222,7 +222,7 @@ impl CallRunner {
         match self.catalog.runnable(&procedure, &request.key, index, wait) {
             Err(failure) if failure.reason == Reason::NotReady && place == Place::Shared => {
                 self.quick.record(&request.procedure, None);
-                Err(Stopped::TooLong)
+                Err(Stopped::NeedsOwnThread)
             }
             Err(failure) => Err(failure.into()),
             Ok(found) => Ok(Chosen { procedure, found }),
@@ -242,7 +242,7 @@ impl CallRunner {
         if place == Place::Shared && !self.runtime.has_loaded(runnable.required.iter().chain([&runnable.source])) {
             // This version is not loaded yet, so the call may be slow, even if calls to earlier versions were quick.
             self.quick.record(&request.procedure, None);
-            return Err(Stopped::TooLong);
+            return Err(Stopped::NeedsOwnThread);
         }
         let scope =
             ShardScope::new(self.shard_id, self.catalog.slots_of(self.shard_id, transaction.head())?, &request.key);
@@ -282,7 +282,7 @@ impl CallRunner {
         if place == Place::Shared && outcome.as_ref().is_err_and(needs_thread) {
             permit.give_up(cpu, began + took);
             self.quick.record(&request.procedure, None);
-            return Err(Stopped::TooLong);
+            return Err(Stopped::NeedsOwnThread);
         }
         permit.end(&outcome, cpu, began + took);
         match databases.was_used() {

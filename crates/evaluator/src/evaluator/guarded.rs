@@ -25,12 +25,12 @@ impl ShardEvaluator {
         let wait = if place == Place::Own { CATALOG_WAIT } else { Duration::ZERO };
         let policy = match self.rights.for_command(transaction.head(), wait) {
             Err(failure) if failure.reason == Reason::NotReady && place == Place::Shared => {
-                return Err(Stopped::TooLong);
+                return Err(Stopped::NeedsOwnThread);
             }
             other => other?,
         };
         let Some(caller) = &command.caller else { return self.run_unguarded(command, transaction, place) };
-        self.rights.check_again(&policy, caller, |check| needs::of_command(command, check))?;
+        self.rights.check_quietly(&policy, caller, |check| needs::of_command(command, check))?;
         let (claim, before) = (Claim::of_command(command), transaction.savepoint());
         let evaluated = if runs_code(command) {
             let shares = self.shares.clone();

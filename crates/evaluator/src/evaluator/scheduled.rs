@@ -23,7 +23,7 @@ impl ShardEvaluator {
         place: Place,
     ) -> Result<Evaluated, Stopped> {
         if place == Place::Shared {
-            return Err(Stopped::TooLong);
+            return Err(Stopped::NeedsOwnThread);
         }
         transaction.require_catalog(request.catalog_index);
         let required = transaction.head().catalog_index;

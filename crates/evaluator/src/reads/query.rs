@@ -43,7 +43,7 @@ impl Reader {
         let mut checked = None;
         if let Some(caller) = &query.caller {
             let policy = self.rights.for_read(shard, query.consistency(), deadline).await?;
-            self.rights.check_again(&policy, caller, |check| needs::of_query(query, check))?;
+            self.rights.check_quietly(&policy, caller, |check| needs::of_query(query, check))?;
             checked = Some((caller, policy));
         }
         let mut answer = self.read_on_time(shard, query, deadline).await;

@@ -3,11 +3,11 @@
 //! A slow request cannot be interrupted, so its tenant pays afterwards. If it took the time T while k lighter tenants were active, each of
 //! them is owed T, and the tenant waits for k × T. Without lighter tenants, or with quick requests, nobody ever waits.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hashbrown::HashMap;
 use tokio::time::Instant;
 
 use crate::token_bucket::TokenBucket;
@@ -32,6 +32,8 @@ const RUNNING_SHARED: f64 = 64.0;
 const REQUESTS_PER_PLACE: f64 = 16.0;
 /// The time over which rates are averaged, in seconds.
 const AVERAGED_S: f64 = 10.0;
+/// The averages of a busy tenant are only updated this often, since that takes as long as the rest of its accounting.
+const DECAY_STEP: Duration = Duration::from_millis(1);
 /// Above this many tenants, idle ones that owe nothing are dropped at once.
 const KEPT_MAX: usize = 4096;
 const IDLE_MAX: Duration = Duration::from_secs(30);
@@ -116,7 +118,7 @@ impl Ledger {
             paid_at: None,
             is_heavy: false,
         });
-        if now > tenant.seen {
+        if now > tenant.seen + DECAY_STEP {
             (tenant.sums, tenant.seen) = (tenant.scaled(tenant.decay(now)), now);
         }
         tenant

@@ -6,7 +6,7 @@
 mod ledger;
 mod stored;
 
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::BuildHasher as _;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +15,7 @@ use cirrus_access::Policy;
 use cirrus_proto::internal::v1::{Caller, Command, Query};
 use cirrus_proto::v1::Usage;
 use cirrus_proto::{Failure, Reason};
+use hashbrown::DefaultHashBuilder;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -67,7 +68,7 @@ impl<'a> Claim<'a> {
 /// The ledgers of a node.
 pub struct Shares {
     ledgers: Mutex<[Ledger; 2]>,
-    hasher: RandomState,
+    hasher: DefaultHashBuilder,
     /// Whether tenants wait for each other. Quotas hold either way.
     is_fair: bool,
     /// How many requests one user may have running while others are busy.
@@ -91,7 +92,7 @@ impl Shares {
     pub(crate) fn new(is_fair: bool, mailbox_commands: usize) -> Shares {
         Shares {
             ledgers: Mutex::default(),
-            hasher: RandomState::new(),
+            hasher: DefaultHashBuilder::default(),
             is_fair,
             user_places: mailbox_commands.div_ceil(2),
         }

@@ -33,7 +33,6 @@ use cirrus_proto::{Failure, Reason};
 use mlua::{Lua, Table, Value};
 
 use super::{Access, Answer, Operation, Raised, expect_text, one, prefix_end, string};
-use crate::api::tyrant::pages::Space;
 use crate::text::{exact_integer, integer, type_name};
 
 pub(crate) const OPERATIONS: &[Operation] = &[
@@ -144,8 +143,7 @@ fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Ans
             _ => return Err(unknown_option(&name)),
         }
     }
-    access.scope.check_write(&key)?;
-    access.pages.write(Space::Keys, &key);
+    access.begin_write(&key)?;
     let request = IncrementRequest { key, delta, ttl_ms, request_id: None };
     let command = Command::own(command::Kind::Increment(request));
     match cirrus_engine::evaluate(&command, access.transaction)?.kind {

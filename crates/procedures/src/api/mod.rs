@@ -101,10 +101,16 @@ impl<'a, 'v> Access<'a, 'v> {
         }
     }
 
+    /// Checks that the call may change a key, and notes the change for the scans that are under way. Every write to a key begins here.
+    fn begin_write(&mut self, key: &[u8]) -> Result<(), Failure> {
+        self.scope.check_write(key)?;
+        self.pages.write(Space::Keys, key);
+        Ok(())
+    }
+
     /// Stores a value: see [`Transaction::put`].
     fn put(&mut self, key: Bytes, value: Bytes, expires_at_ms: u64, flags: u32) -> Result<u64, Failure> {
-        self.scope.check_write(&key)?;
-        self.pages.write(Space::Keys, &key);
+        self.begin_write(&key)?;
         self.transaction.put(key, value, expires_at_ms, flags)
     }
 
@@ -121,8 +127,7 @@ impl<'a, 'v> Access<'a, 'v> {
 
     /// Removes a key: see [`Transaction::delete`].
     fn delete(&mut self, key: &[u8]) -> Result<Option<Stored>, Failure> {
-        self.scope.check_write(key)?;
-        self.pages.write(Space::Keys, key);
+        self.begin_write(key)?;
         self.transaction.delete(key)
     }
 

@@ -1,6 +1,6 @@
 //! Formats failures for HTTP as `application/problem+json` (RFC 9457). They contain the reasons from `docs/errors.md`.
 
-use axum::http::header::{CONTENT_TYPE, ETAG, RETRY_AFTER};
+use axum::http::header::{CONTENT_TYPE, ETAG, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use cirrus_proto::{Failure, Reason};
@@ -41,6 +41,10 @@ impl IntoResponse for Problem {
         let mut response = (status_of(&failure), format!("{}\n", object(&failure))).into_response();
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        if failure.code() == Code::Unauthenticated {
+            // Basic is not offered, so that no browser asks for a password and then sends it with other sites' requests.
+            headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"cirrus\""));
+        }
         if let Some(delay) = failure.retry_after {
             // `Retry-After` only allows whole seconds.
             headers.insert(RETRY_AFTER, HeaderValue::from(delay.as_millis().div_ceil(1000) as u64));
@@ -76,5 +80,17 @@ fn status_of(failure: &Failure) -> StatusCode {
         (_, Code::Unavailable) => StatusCode::SERVICE_UNAVAILABLE,
         (_, Code::DeadlineExceeded) => StatusCode::GATEWAY_TIMEOUT,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_credential_is_answered_with_a_challenge() {
+        let response = Problem(cirrus_access::unauthenticated("no token")).into_response();
+        assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
+        assert_eq!(response.headers()[WWW_AUTHENTICATE], "Bearer realm=\"cirrus\"");
     }
 }

@@ -13,7 +13,6 @@ use bytes::Bytes;
 use cirrus_access::{Action, Resource, needs};
 use cirrus_evaluator::Claim;
 use cirrus_proto::internal::v1::{Caller, Query, ShardScan, ShardScanResult, query, query_result};
-use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{ScanRequest, ScanResponse};
 use cirrus_proto::{Failure, Reason, ShardMap};
 use tokio::sync::{Semaphore, mpsc};
@@ -105,9 +104,9 @@ impl Scans {
         let range = KeyRange::of(&request, limits)?;
         let (rights, prefix) = (self.edge.gate.rights(), needs::common_prefix(&range.start, &range.end));
         rights.check(&caller, |check| check(Action::Read, Resource::Prefix(prefix)))?;
-        if routing_key(prefix).len() < prefix.len() {
+        if let Some(user) = Resource::Prefix(prefix).user() {
             // A scan of one user counts as one request towards the user's quota.
-            let claim = Claim::of_caller(Some(&caller), routing_key(prefix));
+            let claim = Claim::of_caller(Some(&caller), user);
             drop(self.edge.node.evaluators().shares().enter_now(claim, &rights.policy())?);
         }
         let map = self.edge.node.shard_map()?;

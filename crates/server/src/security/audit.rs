@@ -121,7 +121,7 @@ impl AuditLog {
     async fn send_all(&self, caller: &Caller, request: FollowAuditRequest, messages: &Messages) -> Result<(), Failure> {
         let rights = self.node.evaluators().rights();
         let send = async |events: Vec<AuditEvent>| {
-            rights.check_again(&rights.policy(), caller, |check| {
+            rights.check_quietly(&rights.policy(), caller, |check| {
                 check(Action::Audit, Resource::Request("Access/FollowAudit"))
             })?;
             messages

@@ -10,8 +10,8 @@ use cirrus_machine::{Disk, DiskFile, Kind, OpenMode, SystemDisk};
 use cirrus_proto::v1::{AuditEvent, FollowAuditResponse};
 use prost::Message as _;
 
-/// Events are deleted file by file, so a file has at most this part of what is kept.
-const PARTS: u64 = 16;
+/// Only whole files are deleted. So the kept time and the kept bytes are each spread over at least this many files.
+const FILES_MIN: u64 = 16;
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// The files of one kind.
@@ -41,7 +41,7 @@ impl Series {
             return Ok(());
         }
         let is_young = |(_, first_ms, bytes): &(_, u64, u64)| {
-            now_ms < first_ms + self.keep_ms / PARTS && *bytes < FILE_BYTES_MAX.min(self.keep_bytes / PARTS)
+            now_ms < first_ms + self.keep_ms / FILES_MIN && *bytes < FILE_BYTES_MAX.min(self.keep_bytes / FILES_MIN)
         };
         let (file, first_ms, bytes) = match self.open.take().filter(is_young) {
             Some(open) => open,
@@ -82,7 +82,7 @@ impl Series {
         let mut bytes = 0;
         for file in self.list(0)?.iter().rev() {
             bytes += file.bytes;
-            if bytes > self.keep_bytes || file.first_ms + self.keep_ms / PARTS + self.keep_ms < now_ms {
+            if bytes > self.keep_bytes || file.first_ms + self.keep_ms / FILES_MIN + self.keep_ms < now_ms {
                 self.open.take_if(|(_, first_ms, _)| *first_ms == file.first_ms);
                 SystemDisk.remove_file(&file.path)?;
             }
@@ -98,14 +98,24 @@ impl Listed {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             read => read?,
         };
-        let (mut rest, mut events) = (&contents[..contents.len().min(self.bytes as usize)], Vec::new());
-        while !rest.is_empty()
-            && let Ok(batch) = FollowAuditResponse::decode_length_delimited(&mut rest)
-        {
-            events.extend(batch.events);
-        }
-        Ok(events)
+        Ok(events_in(&contents[..contents.len().min(self.bytes as usize)]))
     }
+}
+
+fn events_in(mut contents: &[u8]) -> Vec<AuditEvent> {
+    let mut events = Vec::new();
+    while !contents.is_empty()
+        && let Ok(batch) = FollowAuditResponse::decode_length_delimited(&mut contents)
+    {
+        events.extend(batch.events);
+    }
+    events
+}
+
+/// A fuzz target (crates/fuzz).
+#[doc(hidden)]
+pub fn fuzz_audit_file(contents: &[u8]) {
+    events_in(contents);
 }
 
 #[cfg(test)]

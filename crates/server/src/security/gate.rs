@@ -4,7 +4,6 @@
 //! `--insecure` that has a certificate trusts nothing else. Any other node believes whoever says that it is a node: there, roles prevent
 //! mistakes, but not attacks.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,10 +11,11 @@ use cirrus_access::{Action, Resource, sha256, token, unauthenticated};
 use cirrus_cluster::ClusterNode;
 use cirrus_evaluator::Rights;
 use cirrus_proto::internal::v1::{Caller, CallerKind};
-use cirrus_proto::{CALLER_METADATA, Failure, NODE_METADATA, Reason};
+use cirrus_proto::{CALLER_METADATA, Failure, NODE_METADATA, Reason, TOKEN_METADATA, TOKEN_PREFIX};
 use cirrus_tls::Holder;
-use http::HeaderMap;
+use hashbrown::HashMap;
 use http::header::AUTHORIZATION;
+use http::{HeaderMap, HeaderName, HeaderValue};
 use parking_lot::RwLock;
 use prost::Message as _;
 use tokio::time::Instant;
@@ -59,6 +59,11 @@ pub(crate) fn certified_node(extensions: &http::Extensions) -> Option<u64> {
     extensions.get::<Origin>()?.place.certificate()?.node_id()
 }
 
+fn authorization(headers: &HeaderMap) -> Option<&HeaderValue> {
+    const TOKEN: HeaderName = HeaderName::from_static(TOKEN_METADATA);
+    headers.get(AUTHORIZATION).or_else(|| headers.get(TOKEN))
+}
+
 impl Gate {
     pub(crate) fn new(node: Arc<ClusterNode>, jwt: &JwtSection) -> Gate {
         Gate { node, verified: RwLock::default(), passwords: Passwords::new(), provider: IdentityProvider::new(jwt) }
@@ -100,12 +105,12 @@ impl Gate {
         let (Need::Right(action) | Need::LocalRight(action)) = need else { return Ok(caller) };
         let (rights, resource) = (self.rights(), Resource::Request(path.trim_start_matches("/cirrus.v1.")));
         // Whoever is denied here must not make the catalog's leader work.
-        rights.check_again(&rights.policy(), &caller, |check| check(action, resource))?;
+        rights.check_quietly(&rights.policy(), &caller, |check| check(action, resource))?;
         if need == Need::Right(action) {
             self.learn_rights(&caller).await?;
         }
         match only_looks(path) {
-            true => rights.check_again(&rights.policy(), &caller, |check| check(action, resource)),
+            true => rights.check_quietly(&rights.policy(), &caller, |check| check(action, resource)),
             false => rights.check(&caller, |check| check(action, resource)),
         }
         .map(|()| caller)
@@ -118,7 +123,7 @@ impl Gate {
         action: Action,
         resource: Resource<'_>,
     ) -> Result<(), Failure> {
-        self.rights().check_again(&self.rights().policy(), caller, |check| check(action, resource))?;
+        self.rights().check_quietly(&self.rights().policy(), caller, |check| check(action, resource))?;
         self.learn_rights(caller).await?;
         self.rights().check(caller, |check| check(action, resource))
     }
@@ -140,7 +145,7 @@ impl Gate {
         let caller = match self.noted(path, self.identify(place, headers))? {
             Some(caller) => caller,
             None => {
-                let header = headers.get(AUTHORIZATION).map_or(&[][..], |header| header.as_bytes());
+                let header = authorization(headers).map_or(&[][..], |header| header.as_bytes());
                 self.remember(header, self.noted(path, self.passwords.verify(header, &self.rights().policy()).await)?)
             }
         };
@@ -206,7 +211,7 @@ impl Gate {
         Ok(())
     }
 
-    /// Whether a connection may be a link. The link itself tells a removed node why it is refused.
+    /// Whether a connection may be a link. A removed node passes here, so that the link can refuse it with the reason.
     pub(crate) fn admits_link(&self, place: &Place) -> bool {
         let was_removed = place.certificate().and_then(|own| own.node_id()).is_some_and(|id| self.node.was_removed(id));
         let need = if was_removed { Need::Node } else { Need::Member };
@@ -216,7 +221,7 @@ impl Gate {
     /// Returns `None` if a password must be verified.
     fn identify(&self, place: Option<&Place>, headers: &HeaderMap) -> Result<Option<Caller>, Failure> {
         self.check_transport(place)?;
-        if let Some(header) = headers.get(AUTHORIZATION) {
+        if let Some(header) = authorization(headers) {
             return self.identify_by_header(header.as_bytes());
         }
         let node_id = match self.holder(place)? {
@@ -238,22 +243,25 @@ impl Gate {
     }
 
     fn identify_by_header(&self, header: &[u8]) -> Result<Option<Caller>, Failure> {
-        let (scheme, rest) = str::from_utf8(header).ok().and_then(|header| header.split_once(' ')).unwrap_or_default();
+        let after = |scheme: &[u8]| {
+            header.split_at_checked(scheme.len()).filter(|(start, _)| start.eq_ignore_ascii_case(scheme))
+        };
         let known = self.verified.read().get(&sha256(header)).cloned();
-        if scheme.eq_ignore_ascii_case("basic") {
+        if after(b"basic ").is_some() {
             // The account may have been given the same password again.
             return Ok(known.filter(|caller| self.rights().policy().check_caller(caller, || 0).is_ok()));
         }
-        if !scheme.eq_ignore_ascii_case("bearer") {
-            return Err(unauthenticated("the header authorization must begin with Bearer or Basic"));
-        }
-        known.map_or_else(|| Ok(self.remember(header, self.verify_token(rest.trim())?)), Ok).map(Some)
+        let (_, token) = after(b"bearer ")
+            .ok_or_else(|| unauthenticated("the header authorization must begin with Bearer or Basic"))?;
+        known
+            .map_or_else(|| Ok(self.remember(header, self.verify_token(String::from_utf8_lossy(token).trim())?)), Ok)
+            .map(Some)
     }
 
     /// Returns the caller of one of the cluster's tokens, or of a JWT.
     pub(super) fn verify_token(&self, text: &str) -> Result<Caller, Failure> {
         match &self.provider {
-            Some(provider) if !text.starts_with(token::PREFIX) => provider.verify(text, self.node.now_ms()),
+            Some(provider) if !text.starts_with(TOKEN_PREFIX) => provider.verify(text, self.node.now_ms()),
             _ => token::verify(&self.node.secrets()?, text),
         }
     }

@@ -20,5 +20,6 @@ pub(crate) mod transport;
 
 pub(crate) use self::access::AccessService;
 pub(crate) use self::audit::AuditLog;
+pub use self::audit_files::fuzz_audit_file;
 pub(crate) use self::authority::SecurityService;
 pub(crate) use self::gate::{Gate, Passage, caller_of, certified_node};

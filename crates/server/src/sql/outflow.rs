@@ -200,7 +200,7 @@ impl Outflows {
         match readable {
             Route::Here(shard) => {
                 let policy = rights.for_read(&shard, consistency, deadline).await?;
-                rights.check_again(&policy, &caller, |check| check(Action::Read, resource))?;
+                rights.check_quietly(&policy, &caller, |check| check(Action::Read, resource))?;
                 let (edge, shares) = (Arc::clone(edge), edge.node.evaluators().shares().clone());
                 let running = shares.enter(Claim::of_caller(Some(&caller), &user), &policy, deadline).await?;
                 threads::spawn_blocking(move || {

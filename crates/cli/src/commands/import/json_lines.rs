@@ -28,7 +28,7 @@ impl JsonLines {
         Ok(Self::new(Lines::open(path)?))
     }
 
-    fn new(lines: Lines) -> Self {
+    pub(super) fn new(lines: Lines) -> Self {
         JsonLines { lines, in_array: false, in_export: false }
     }
 

@@ -13,6 +13,7 @@ mod absent_keys;
 mod checks;
 mod databases;
 mod everything;
+pub(crate) mod fuzz;
 mod json_lines;
 mod keys;
 mod lightcloud;

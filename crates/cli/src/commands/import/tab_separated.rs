@@ -14,7 +14,11 @@ pub(super) struct TabSeparated {
 
 impl TabSeparated {
     pub(super) fn open(path: &Path, notation: Notation) -> Result<Self, String> {
-        Ok(TabSeparated { lines: Lines::open(path)?, notation })
+        Ok(Self::new(Lines::open(path)?, notation))
+    }
+
+    pub(super) fn new(lines: Lines, notation: Notation) -> Self {
+        TabSeparated { lines, notation }
     }
 }
 

@@ -172,7 +172,7 @@ impl Evaluator for TestEvaluator {
             && place == Place::Shared
         {
             transaction.put(HALF_WRITTEN.into(), "x".into(), 0, 0)?;
-            return Err(Stopped::TooLong);
+            return Err(Stopped::NeedsOwnThread);
         }
         self.evaluations.begin();
         if let Some(Kind::Put(request)) = &command.kind

@@ -36,6 +36,11 @@ impl TokyoCabinet {
         Ok(Self::new(path.display().to_string(), blocks))
     }
 
+    pub(super) fn in_memory(contents: Vec<u8>) -> Result<Self, String> {
+        let bytes = contents.len() as u64;
+        Ok(Self::new(String::new(), Blocks::new(Box::new(std::io::Cursor::new(contents)), bytes)?))
+    }
+
     fn new(path: String, blocks: Blocks) -> Self {
         TokyoCabinet { path, blocks, records: VecDeque::new(), number: 0 }
     }
