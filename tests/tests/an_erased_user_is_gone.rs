@@ -45,6 +45,15 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
+async fn wait_for_key_rings(cluster: &TestCluster) -> Result<()> {
+    eventually("all nodes have destroyed their old keys", async || {
+        let status = cluster.command_line().run(&["key", "status"]).await?;
+        ensure!(status.code == 0, "{status:?}");
+        Ok(())
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
     let options = |nodes, encrypted| ClusterOptions { nodes, shards: 2, encrypted, ..Default::default() };
@@ -57,7 +66,10 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
     let (url, cirrus) = (fill(&cluster).await?, cluster.command_line());
     let (before, before_ms) = (cluster.contents().await?, moment().await?.to_string());
     assert_eq!(cirrus.succeeds(&["get", "{ada}.value", "--at", &before_ms]).await?.trim(), marker("ada"));
+    wait_for_key_rings(&cluster).await?;
     let old_ring = std::fs::read(cluster.data_directory(1)?.join("KEYRING"))?;
+    let old_keys = cluster.directory()?.join("old-keys");
+    copy(&cluster.key_directory(1)?, &old_keys)?;
     cluster.wait_spread().await?;
     cluster.kill9(3).await?;
     assert!(cirrus.fails(&["erase-user", "ada"]).await?.contains("--yes"));
@@ -67,12 +79,7 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
         "{erased:?}"
     );
     cluster.restart(3).await?;
-    eventually("node 3 has destroyed the key", async || {
-        let status = cirrus.run(&["key", "status"]).await?;
-        ensure!(status.code == 0, "{status:?}");
-        Ok(())
-    })
-    .await?;
+    wait_for_key_rings(&cluster).await?;
     cluster.wait_spread().await?;
     let others: Vec<_> = before.iter().filter(|line| !line.contains("ada")).cloned().collect();
     assert_eq!((before.len() - others.len(), cluster.contents().await?), (2, others.clone()));
@@ -120,7 +127,7 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
     let ring = heir.data_directory(1)?.join("KEYRING");
     copy(&cluster.key_directory(1)?, &heir.key_directory(1)?)?;
     std::fs::create_dir(heir.data_directory(1)?)?;
-    std::fs::write(&ring, old_ring)?;
+    std::fs::write(&ring, &old_ring)?;
     heir.start_again(1)?;
     eventually("the node says that it cannot open the key ring", async || {
         ensure!(heir.http_get(1, "/readyz").await?.1.contains("cannot open"));
@@ -129,6 +136,16 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
     .await?;
     heir.kill9(1).await?;
     copy(&cluster.data_directory(1)?.join("KEYRING"), &ring)?;
+    heir.start_all().await?;
+    let restored = heir.command_line().run(&["restore", &url, "--at", &before_ms]).await?;
+    assert_eq!((restored.code, heir.contents().await?), (0, others.clone()), "{restored:?}");
+
+    // If somebody has kept the old cluster key too, the restore repeats the erasure.
+    wait_archived(&cluster).await?;
+    let mut heir = TestCluster::prepare(options(1, true))?;
+    copy(&old_keys, &heir.key_directory(1)?)?;
+    std::fs::create_dir(heir.data_directory(1)?)?;
+    std::fs::write(heir.data_directory(1)?.join("KEYRING"), &old_ring)?;
     heir.start_all().await?;
     let restored = heir.command_line().run(&["restore", &url, "--at", &before_ms]).await?;
     assert_eq!((restored.code, heir.contents().await?), (0, others), "{restored:?}");

@@ -147,6 +147,7 @@ unary!(slow v1::InviteNodeRequest => v1::InviteNodeResponse, "/cirrus.v1.Securit
 unary!(slow v1::IssueCertificateRequest => v1::IssueCertificateResponse, "/cirrus.v1.Security/IssueCertificate");
 unary!(slow v1::RotateAuthorityRequest => v1::RotateAuthorityResponse, "/cirrus.v1.Security/RotateAuthority");
 unary!(slow v1::RotateClusterKeysRequest => v1::RotateClusterKeysResponse, "/cirrus.v1.Security/RotateClusterKeys");
+unary!(slow v1::ForgetClusterKeyRequest => v1::ForgetClusterKeyResponse, "/cirrus.v1.Security/ForgetClusterKey");
 unary!(slow v1::EraseUsersRequest => v1::EraseUsersResponse, "/cirrus.v1.Security/EraseUsers");
 unary!(write SqlExecuteRequest => SqlExecuteResponse, "/cirrus.v1.Sql/Execute", |request| user(request.database.as_ref()));
 unary!(read SqlQueryRequest => SqlQueryResponse, "/cirrus.v1.Sql/Query", |request| user(request.database.as_ref()));

@@ -76,6 +76,14 @@ impl Client {
         Ok(self.execute(request).await?.status.unwrap_or_default())
     }
 
+    /// Removes an abandoned cluster key from the status. The caller must have destroyed it.
+    pub async fn forget_cluster_key(
+        &self,
+        request: v1::ForgetClusterKeyRequest,
+    ) -> Result<v1::GetSecurityStatusResponse, ClientError> {
+        Ok(self.execute(request).await?.status.unwrap_or_default())
+    }
+
     /// Destroys users' keys, and with them their data.
     pub async fn erase_users(&self, request: v1::EraseUsersRequest) -> Result<v1::EraseUsersResponse, ClientError> {
         self.execute(request).await

@@ -197,6 +197,12 @@ impl ClusterNode {
         self.known_nodes().into_iter().map(|(id, known)| (id, latest(known.node))).collect()
     }
 
+    /// Whether this node's copy of the catalog lists the node with its present disk.
+    pub(crate) fn is_registered(&self) -> bool {
+        let incarnation = self.replication.node().incarnation;
+        self.known_nodes().get(&self.config.node_id).is_some_and(|own| own.node.incarnation == incarnation)
+    }
+
     /// Returns the nodes as they are registered in this node's copy of the catalog.
     pub(crate) fn known_nodes(&self) -> BTreeMap<u64, KnownNode> {
         let Some(shard) = self.replication.shard(CATALOG_SHARD) else { return BTreeMap::new() };

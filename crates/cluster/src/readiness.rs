@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::catalog::CATALOG_SHARD;
+use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
 use cirrus_proto::internal::v1::{ShardLayout, StoredLayout};
 use cirrus_replication::Shard;
 
@@ -46,8 +46,7 @@ impl ClusterNode {
             shards.iter().filter(|(_, shard)| !is_led(shard)).map(|(shard_id, _)| u64::from(*shard_id)).collect();
         let members = self.members();
         if leaderless.is_empty() {
-            let incarnation = self.replication.node().incarnation;
-            if members.get(&self.config.node_id).is_none_or(|own| own.incarnation != incarnation) {
+            if !self.is_registered() {
                 return Some("not in the cluster's catalog yet".to_owned());
             }
             let lost = self.replication.lost_replicas().into_iter().find(|(shard_id, _)| counts(shard_id));
@@ -59,6 +58,7 @@ impl ClusterNode {
                     true => self.missing_voter(&layout, &shards),
                     false => self.still_filling(&shards, members.len()),
                 })
+                .or_else(|| self.missing_feature_level(shards.get(&CATALOG_SHARD)?))
                 .or_else(|| self.security_not_ready());
         }
         if let Some((node_id, refusal)) = self.replication.refusals().into_iter().next() {
@@ -67,6 +67,20 @@ impl ClusterNode {
         let is_reached = |id: &u64| *id == self.config.node_id || self.replication.is_connected(*id);
         let unreached: Vec<u64> = members.into_keys().filter(|id| !is_reached(id)).collect();
         Some(describe(&leaderless, shards.len(), &unreached))
+    }
+
+    /// A new node refuses backups, restores and changes of roles until it has stored the level that its catalog names. A later rise does
+    /// not count, since it would take all nodes out of a load balancer at the same moment.
+    fn missing_feature_level(&self, catalog: &Shard) -> Option<String> {
+        if self.replication.feature_level() > 0 {
+            return None;
+        }
+        match catalog::cluster(&catalog.view()) {
+            Ok(cluster) => cluster
+                .filter(|cluster| cluster.feature_level > 0)
+                .map(|_| "has not stored the feature level yet".to_owned()),
+            Err(failure) => Some(format!("cannot read the catalog: {}", failure.message)),
+        }
     }
 
     /// Whether a shard is short of a voter unless this node votes in it. A replica that moves here from another node does not count, so

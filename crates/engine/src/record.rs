@@ -47,7 +47,8 @@ pub fn cause(command: &Command) -> Cause {
         Kind::SweepExpired(_) | Kind::SweepPages(_) => Cause::Expiry,
         Kind::Load(_) | Kind::RestoreUser(_) => Cause::Restore,
         Kind::RemoveErased(_) => Cause::Delete,
-        Kind::ReplaceRecord(request) if request.record() == SecurityRecord::Access => Cause::Definition,
+        // A restore needs the roles and the erasures.
+        Kind::ReplaceRecord(request) if request.record() != SecurityRecord::Secrets => Cause::Definition,
         Kind::UploadLibrary(_)
         | Kind::DeleteLibrary(_)
         | Kind::ActivateLibrary(_)

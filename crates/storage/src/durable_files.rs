@@ -74,6 +74,8 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, contents: &[u8]) -> Result<(),
             file.write_all_at(contents, 0)?;
             file.sync_all()
         })
+        // The caller gets the first error. If the file cannot be removed either, the next attempt overwrites it.
+        .inspect_err(|_| drop(disk.remove_file(&temporary)))
         .map_err(StorageError::file("write", &temporary))?;
     disk.rename(&temporary, path).map_err(StorageError::file("replace", path))?;
     sync_parent(disk, path)

@@ -56,6 +56,17 @@ int fdatasync(int file) {
     return -1;
 }
 
+// The log has reserved its space, so only the small files that are replaced as a whole fail.
+ssize_t pwrite64(int file, const void *bytes, size_t length, off64_t offset) {
+    REAL(pwrite64);
+    if (!has("SmallFilesFail")) return real(file, bytes, length, offset);
+    char link[64], path[PATH_MAX] = {0};
+    snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+    if (readlink(link, path, sizeof path - 1) < 0 || !strstr(path, ".tmp")) return real(file, bytes, length, offset);
+    errno = ENOSPC;
+    return -1;
+}
+
 int statvfs(const char *path, struct statvfs *usage) {
     REAL(statvfs);
     int result = real(path, usage);

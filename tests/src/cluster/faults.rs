@@ -20,6 +20,8 @@ pub enum Fault {
     DiskFails,
     /// The disk reports less free space than the default reserve.
     DiskIsNearlyFull,
+    /// The disk has no room to replace a small file, such as the key ring.
+    SmallFilesFail,
     /// The system's clock is wrong.
     ClockIsADayAhead,
 }

@@ -240,10 +240,15 @@ pub(crate) struct QuotaLimits {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyCommand {
-    /// Show each node's key ring; exit 1 if one is not current.
+    /// Show each node's key ring; exit 1 if one is not current, or a cluster key is abandoned.
     Status,
     /// Make every node wrap its key ring under a new cluster key, and destroy the old one.
     Rotate,
+    /// Stop listing an abandoned cluster key, after you have destroyed it.
+    Forget {
+        /// The key's id, as `cirrus key status` shows it.
+        id: String,
+    },
 }
 
 /// The API reads 0 as its default, which is not what somebody who types it wants.

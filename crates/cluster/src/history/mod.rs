@@ -10,6 +10,7 @@
 //! | `restore_plan`, `restore`, `loader` | fill an empty cluster from an archive |
 
 mod changes;
+mod erasures;
 mod excerpt;
 mod follow;
 mod loader;

@@ -19,6 +19,7 @@ use cirrus_proto::{Failure, Reason, time_with_ms};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
+use super::erasures::latest_erasures;
 use super::excerpt::keep;
 use super::loader::Loader;
 use super::new_token;
@@ -26,7 +27,6 @@ use super::replicas::REQUEST_BOUND;
 use super::restore_plan::RestorePlan;
 use crate::node::ClusterNode;
 
-const FEATURE_LEVEL_WAIT: Duration = Duration::from_secs(3);
 const SHARDS_AT_ONCE: usize = 4;
 /// For the sessions of one shard. It is far above their usual size, since a backup that exceeds it cannot be restored.
 const COLLECTED_BYTES_MAX: usize = 2 << 30;
@@ -82,11 +82,6 @@ impl ClusterNode {
         progress: &RestoreProgress,
         cancelled: impl Future<Output = ()>,
     ) -> Result<Origin, Failure> {
-        // A new cluster reaches its feature level a moment after it is ready.
-        let until = Instant::now() + FEATURE_LEVEL_WAIT;
-        while self.check_has_history().is_err() && Instant::now() < until {
-            tokio::time::sleep(FEATURE_LEVEL_WAIT / 100).await;
-        }
         self.check_has_history()?;
         // Without this, the cluster would be closed, and could neither be filled nor opened again.
         self.evaluators.rights().keys().ring()?;
@@ -179,6 +174,9 @@ impl ClusterNode {
     }
 
     async fn load(&self, plan: &RestorePlan, token: u64, progress: &RestoreProgress) -> Result<(), Failure> {
+        if self.evaluators.rights().keys().encrypts() {
+            self.repeat_erasures(&latest_erasures(&plan.archive).await?).await?;
+        }
         let bases = plan.manifest.shards.iter().flat_map(|shard| &shard.base);
         progress
             .total_bytes

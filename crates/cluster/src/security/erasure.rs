@@ -25,12 +25,19 @@ const USERS_MAX: usize = 1000;
 const ERASED_MAX: usize = 25_000;
 const DELETIONS_AT_ONCE: usize = 500;
 
+/// Raises the generations of leaves in a record to at least these.
+pub(super) fn add_erasures(record: &mut StoredEncryption, generations: impl IntoIterator<Item = (u64, u32)>) {
+    for (leaf, generation) in generations {
+        record.generations.entry(leaf).and_modify(|known| *known = generation.max(*known)).or_insert(generation);
+    }
+}
+
 impl ClusterNode {
-    /// Stores a new version of the record, and waits for the nodes' files.
-    async fn next_key_ring(&self, leaves: &BTreeSet<u64>) -> Result<GetSecurityStatusResponse, Failure> {
+    /// Stores a new version of the record, with the erasures that `erase` adds, and waits for the nodes' files.
+    async fn next_key_ring(&self, erase: impl Fn(&mut StoredEncryption)) -> Result<GetSecurityStatusResponse, Failure> {
         let deadline = Instant::now() + REQUEST_BOUND;
         let advance = |record: &mut StoredEncryption| {
-            leaves.iter().for_each(|leaf| *record.generations.entry(*leaf).or_default() += 1);
+            erase(record);
             record.version += 1;
             match record.generations.len() {
                 erased if erased > ERASED_MAX => {
@@ -42,7 +49,28 @@ impl ClusterNode {
         };
         let (version, index) = self.change_record(deadline, advance).await?;
         self.put_into_force(index, deadline).await?;
-        self.status_when(index, Instant::now() + REQUEST_BOUND / 2, |node| node.key_ring_version >= version).await
+        let deadline = Instant::now() + REQUEST_BOUND / 2;
+        let mut status = self.status_when(index, deadline, |node| node.key_ring_version >= version).await?;
+        if !status.abandoned_keys.is_empty() {
+            // Another node may just have destroyed them.
+            self.learn_rights(Instant::now() + REQUEST_BOUND / 2).await?;
+            status.abandoned_keys = self.abandoned_keys(&self.record()?);
+        }
+        Ok(status)
+    }
+
+    /// Repeats the erasures of another cluster with the same key ring, if this cluster began with an older copy of it.
+    pub(crate) async fn repeat_erasures(&self, theirs: &StoredEncryption) -> Result<(), Failure> {
+        let (ring, generations) =
+            (self.key_ring()?, || theirs.generations.iter().map(|(leaf, generation)| (*leaf, *generation)));
+        if theirs.key_ring_id == ring.id() && generations().any(|(leaf, generation)| ring.generation(leaf) < generation)
+        {
+            tracing::warn!(
+                "the key ring is older than an erasure in the archive: repeats the erasure. Destroy the copy of this key ring"
+            );
+            self.next_key_ring(|record| add_erasures(record, generations())).await?;
+        }
+        Ok(())
     }
 
     fn key_ring(&self) -> Result<std::sync::Arc<cirrus_encryption::KeyRing>, Failure> {
@@ -64,7 +92,7 @@ impl ClusterNode {
         _: Instant,
     ) -> Result<RotateClusterKeysResponse, Failure> {
         self.key_ring()?;
-        Ok(RotateClusterKeysResponse { status: Some(self.next_key_ring(&BTreeSet::new()).await?) })
+        Ok(RotateClusterKeysResponse { status: Some(self.next_key_ring(|_| ()).await?) })
     }
 
     /// Destroys users' keys, and deletes their entries. This takes as long as reading their shards.
@@ -86,10 +114,15 @@ impl ClusterNode {
                 ));
             }
         }
-        let status = self.next_key_ring(&users.iter().map(|user| ring.leaf(user)).collect()).await?;
+        let leaves: BTreeSet<u64> = users.iter().map(|user| ring.leaf(user)).collect();
+        let erase = |record: &mut StoredEncryption| {
+            leaves.iter().for_each(|leaf| *record.generations.entry(*leaf).or_default() += 1)
+        };
+        let status = self.next_key_ring(erase).await?;
         let pending_nodes =
             status.nodes.into_iter().filter(|node| node.key_ring_version < status.key_ring_version).collect();
-        let mut response = EraseUsersResponse { pending_nodes, ..Default::default() };
+        let mut response =
+            EraseUsersResponse { pending_nodes, abandoned_keys: status.abandoned_keys, ..Default::default() };
         let mut by_shard: BTreeMap<u32, Vec<Bytes>> = BTreeMap::new();
         for user in users {
             by_shard.entry(self.shard_of_user(&user)?).or_default().push(user);

@@ -10,13 +10,14 @@ use std::sync::atomic::Ordering;
 use cirrus_encryption::{KeyRing, unwrap, wrap};
 use cirrus_proto::internal::v1::security_request::Kind as Question;
 use cirrus_proto::internal::v1::{Blank, KeyRingFile, StoredEncryption, StoredKeyRing};
-use cirrus_proto::v1::NodeSecurity;
+use cirrus_proto::v1::{AbandonedKey, NodeSecurity};
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{seal, unseal};
 use prost::Message as _;
 use tokio::time::Instant;
 
 use super::cluster_keys::{on_disk, store};
+use super::erasure::add_erasures;
 use super::{ClusterKeys, UPKEEP_BOUND};
 use crate::node::ClusterNode;
 
@@ -26,17 +27,29 @@ const CONTEXT: &[u8] = b"key ring";
 pub(super) struct RingFile {
     keys: ClusterKeys,
     path: PathBuf,
-    /// The file as it is on the disk; `None` if there is none.
+    /// What the file should contain; `None` if there is no file yet.
     contents: Option<KeyRingFile>,
-    /// The key ring in it, if this node has written the file and can open it.
-    written: Option<Arc<KeyRing>>,
+    /// Whether the disk has these contents.
+    is_stored: bool,
+    /// The key ring in them, if this node has wrapped it and can open it.
+    wrapped: Option<Arc<KeyRing>>,
+    /// The abandoned keys that the node has tried to destroy, and the key ring's version then. A service may charge for each attempt.
+    tried: (Vec<AbandonedKey>, u64),
     /// When the node last checked that its cluster key still exists.
     checked_at: Instant,
 }
 
 impl RingFile {
     pub(super) fn new(keys: ClusterKeys, path: PathBuf) -> RingFile {
-        RingFile { keys, path, contents: None, written: None, checked_at: Instant::now() }
+        RingFile {
+            keys,
+            path,
+            contents: None,
+            is_stored: true,
+            wrapped: None,
+            tried: Default::default(),
+            checked_at: Instant::now(),
+        }
     }
 }
 
@@ -79,7 +92,25 @@ impl ClusterNode {
         }
         let Some(ring) = keys.held() else { return Ok(()) };
         self.check_cluster_key(file).await;
-        self.write_key_ring(file, &ring).await?;
+        let contents = self.write_key_ring(file, &ring).await?;
+        // A key service may have taken a long time.
+        let deadline = Instant::now() + UPKEEP_BOUND;
+        if record.version > 0 && ring.version() > 0 {
+            self.register_cluster_key(&record, &contents, ring.version(), deadline).await?;
+            // The key ring may be newer than the record that was read before it.
+            let abandoned = (self.abandoned_keys(&self.record()?), ring.version());
+            if abandoned != file.tried {
+                self.destroy_abandoned_keys(&file.keys, &abandoned.0, deadline).await?;
+                file.tried = abandoned;
+            }
+        }
+        // An erasure waits for this, so it comes after all old keys are destroyed.
+        *self.security.stored_ring.lock() = NodeSecurity {
+            key_ring_id: ring.id().to_owned(),
+            key_ring_version: ring.version(),
+            cluster_key_id: contents.cluster_key_id,
+            ..NodeSecurity::default()
+        };
         self.publish_key_ring(&record, &ring, deadline).await
     }
 
@@ -91,7 +122,7 @@ impl ClusterNode {
         };
         if let Err(failure) = file.keys.get(&self.config.machine.disk, &contents.cluster_key_id).await {
             tracing::warn!(%failure, "cannot get the cluster key, and makes a new one: copy the key ring again");
-            file.written = None;
+            file.wrapped = None;
         }
         file.checked_at = Instant::now();
     }
@@ -133,13 +164,7 @@ impl ClusterNode {
             if record.key_ring_id.is_empty() {
                 record.key_ring_id = ring.id().to_owned();
             } else if known.key_ring_id == ring.id() && (record.version == 0 || lacks_erasures(record)) {
-                for (leaf, own) in ring.generations() {
-                    record
-                        .generations
-                        .entry(leaf)
-                        .and_modify(|generation| *generation = own.max(*generation))
-                        .or_insert(own);
-                }
+                add_erasures(record, ring.generations());
                 record.version += 1;
             }
             Ok(())
@@ -164,7 +189,7 @@ impl ClusterNode {
         let stored = StoredKeyRing::decode(&plain[..]).map_err(|error| unreadable(&error))?;
         keys.hold(KeyRing::from_stored(&stored)?);
         let is_own = contents.owner == self.replication.node().incarnation.to_bytes();
-        file.written = keys.held().filter(|ring| is_own && ring.to_stored() == stored);
+        file.wrapped = keys.held().filter(|ring| is_own && ring.to_stored() == stored);
         Ok(())
     }
 
@@ -184,10 +209,10 @@ impl ClusterNode {
         outcome
     }
 
-    /// Wraps a changed key ring under a new cluster key, and destroys the earlier ones.
-    async fn write_key_ring(&self, file: &mut RingFile, ring: &Arc<KeyRing>) -> Result<(), Failure> {
+    /// Wraps a changed key ring under a new cluster key, and destroys the earlier ones. Returns the file's contents.
+    async fn write_key_ring(&self, file: &mut RingFile, ring: &Arc<KeyRing>) -> Result<KeyRingFile, Failure> {
         let (disk, owner) = (&self.config.machine.disk, self.replication.node().incarnation.to_bytes());
-        if file.written.as_ref().is_none_or(|written| !Arc::ptr_eq(written, ring)) {
+        if file.wrapped.as_ref().is_none_or(|wrapped| !Arc::ptr_eq(wrapped, ring)) {
             let mut retired_key_ids = Vec::new();
             match &file.contents {
                 Some(old) if old.owner == owner => {
@@ -202,17 +227,15 @@ impl ClusterNode {
             }
             let (cluster_key_id, key) = file.keys.create(disk).await?;
             let wrapped = wrap(&key, &[], CONTEXT, &ring.to_stored().encode_to_vec()).into();
-            let contents = KeyRingFile { cluster_key_id, wrapped, owner, retired_key_ids };
-            if let Err(failure) = store(disk, file.path.clone(), seal(&contents)).await {
-                // The file may have been replaced or not, so both keys stay until the next attempt.
-                let old = file.contents.get_or_insert_with(|| contents.clone());
-                (old.owner, old.retired_key_ids) = (contents.owner, contents.retired_key_ids);
-                old.cluster_key_id = contents.cluster_key_id;
-                return Err(failure);
-            }
-            (file.contents, file.written) = (Some(contents), Some(ring.clone()));
+            file.contents = Some(KeyRingFile { cluster_key_id, wrapped, owner, retired_key_ids });
+            (file.wrapped, file.is_stored) = (Some(ring.clone()), false);
         }
-        let Some(contents) = &mut file.contents else { return Ok(()) };
+        let contents = file.contents.as_mut().expect("invariant: a wrapped key ring has contents");
+        // If this fails, the next attempt stores the same contents, so a full disk does not cost a new key each time.
+        if !file.is_stored {
+            store(disk, file.path.clone(), seal(contents)).await?;
+            file.is_stored = true;
+        }
         if !contents.retired_key_ids.is_empty() {
             for id in &contents.retired_key_ids {
                 file.keys.destroy(disk, id).await?;
@@ -220,12 +243,6 @@ impl ClusterNode {
             contents.retired_key_ids.clear();
             store(disk, file.path.clone(), seal(contents)).await?;
         }
-        *self.security.stored_ring.lock() = NodeSecurity {
-            key_ring_id: ring.id().to_owned(),
-            key_ring_version: ring.version(),
-            cluster_key_id: contents.cluster_key_id.clone(),
-            ..NodeSecurity::default()
-        };
-        Ok(())
+        Ok(contents.clone())
     }
 }

@@ -6,9 +6,11 @@
 //! | `access` | roles, accounts and the key for tokens |
 //! | `certificates` | invitations, issued certificates, the authority's rotation, and this node's renewal |
 //! | `cluster_keys`, `key_ring` | this node's copy of the key ring, and the keys that wrap it |
+//! | `abandoned_keys` | the cluster keys of removed nodes and lost disks |
 //! | `erasure` | destroys users' keys |
 //! | `usage` | what users take |
 
+mod abandoned_keys;
 mod access;
 mod certificates;
 mod cluster_keys;
@@ -77,6 +79,8 @@ impl ClusterNode {
     /// Starts the tasks that the node's settings need.
     pub(crate) fn start_security(self: &Arc<Self>) {
         self.spawn(usage::run(self.clone()));
+        let node = self.clone();
+        self.spawn(async move { node.catch_up_on_rights().await });
         if let Some(tls) = self.config.security.tls.clone() {
             let node = self.clone();
             self.spawn(async move {

@@ -17,6 +17,7 @@ use crate::node::ClusterNode;
 
 /// How long to wait for one node. A node that is slower puts a change into force when it can, and its shards wait until then.
 const ANSWER_BOUND: Duration = Duration::from_secs(2);
+const CATCH_UP_INTERVAL: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(50);
 /// The time that is left for the answer after waiting for the nodes.
 const ANSWER_MARGIN: Duration = Duration::from_millis(500);
@@ -44,6 +45,19 @@ impl ClusterNode {
         self.learn_rights_at(index, deadline).await?;
         self.evaluators.rights().note_caught_up();
         Ok(index)
+    }
+
+    /// Learns the changes of rights that this node has missed while it was down. Until then, it denies nothing, but asks for a retry.
+    pub(super) async fn catch_up_on_rights(&self) {
+        let rights = self.evaluators.rights();
+        while !rights.has_caught_up() {
+            tokio::time::sleep(CATCH_UP_INTERVAL).await;
+            if rights.policy().is_enforced()
+                && let Err(failure) = self.learn_rights(Instant::now() + CATCH_UP_INTERVAL).await
+            {
+                tracing::debug!(%failure, "does not know the latest rights yet");
+            }
+        }
     }
 
     async fn learn_rights_at(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
@@ -182,6 +196,7 @@ impl ClusterNode {
             key_ring_version: encryption.version,
             erased_users: encryption.generations.len() as u64,
             nodes,
+            abandoned_keys: self.abandoned_keys(&encryption),
         })
     }
 

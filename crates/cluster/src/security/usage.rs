@@ -35,14 +35,7 @@ pub(super) struct Measured {
 pub(super) async fn run(node: Arc<ClusterNode>) {
     loop {
         tokio::time::sleep(TICK).await;
-        let rights = node.evaluators.rights();
-        if rights.policy().is_enforced()
-            && !rights.has_caught_up()
-            && let Err(failure) = node.learn_rights(Instant::now() + TICK).await
-        {
-            tracing::debug!(%failure, "does not know the latest rights yet");
-        }
-        if !rights.policy().has_byte_quotas() {
+        if !node.evaluators.rights().policy().has_byte_quotas() {
             continue;
         }
         if let Err(failure) = node.measure_shards(false).await {

@@ -27,6 +27,7 @@ handlers! {
     issue_certificate IssueCertificate(v1::IssueCertificateRequest) -> v1::IssueCertificateResponse: issue;
     rotate_authority RotateAuthority(v1::RotateAuthorityRequest) -> v1::RotateAuthorityResponse: node;
     rotate_cluster_keys RotateClusterKeys(v1::RotateClusterKeysRequest) -> v1::RotateClusterKeysResponse: node;
+    forget_cluster_key ForgetClusterKey(v1::ForgetClusterKeyRequest) -> v1::ForgetClusterKeyResponse: node;
     erase_users EraseUsers(v1::EraseUsersRequest) -> v1::EraseUsersResponse: erase;
 }
 

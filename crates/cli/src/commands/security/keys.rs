@@ -3,7 +3,10 @@
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
 
-use cirrus_client::v1::{Backup, EraseUsersRequest, GetSecurityStatusRequest, NodeSecurity, RotateClusterKeysRequest};
+use cirrus_client::v1::{
+    AbandonedKey, Backup, EraseUsersRequest, ForgetClusterKeyRequest, GetSecurityStatusRequest, NodeSecurity,
+    RotateClusterKeysRequest,
+};
 use cirrus_proto::counted;
 use serde_json::{Value, json};
 
@@ -13,8 +16,20 @@ use crate::commands::Outcome;
 use crate::failure::CommandError;
 use crate::output::{self, argument_bytes, cell, on_one_line, time};
 
-const COPY_AGAIN: &str = "\n\nBackups need the new key ring: copy a node's KEYRING and its cluster key again. Destroy earlier copies, and \
-                          all cluster keys that `cirrus key status` does not list.";
+const COPY_AGAIN: &str =
+    "\n\nBackups need the new key ring: copy a node's KEYRING and its cluster key again, and destroy earlier copies.";
+
+/// Returns the text and the JSON that ask an operator to destroy keys.
+fn describe_abandoned(keys: &[AbandonedKey]) -> (String, Value) {
+    let line = |AbandonedKey { cluster_key_id: id, node_id }: &AbandonedKey| {
+        format!(
+            "\n\nNO NODE CAN REACH THE CLUSTER KEY {id}, which node {node_id} had before it was removed or lost its disk. It opens an \
+             older key ring. Destroy it, and run `cirrus key forget {id}`."
+        )
+    };
+    let object = |key: &AbandonedKey| json!({ "cluster_key_id": key.cluster_key_id, "node_id": key.node_id });
+    (keys.iter().map(line).collect(), keys.iter().map(object).collect())
+}
 
 fn node_object(node: &NodeSecurity) -> Value {
     json!({
@@ -30,7 +45,11 @@ pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
         KeyCommand::Rotate => {
             global.client_for_the_past().await?.rotate_cluster_keys(RotateClusterKeysRequest {}).await?
         }
+        KeyCommand::Forget { id } => {
+            global.client().await?.forget_cluster_key(ForgetClusterKeyRequest { cluster_key_id: id }).await?
+        }
     };
+    let (abandoned, abandoned_keys) = describe_abandoned(&status.abandoned_keys);
     let row = |node: &NodeSecurity| {
         let NodeSecurity { node_id, key_ring_id, key_ring_version, cluster_key_id, problem, .. } = node;
         [
@@ -47,21 +66,20 @@ pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
     let text = match status.key_ring_version {
         0 => format!("{table}\n\nThe cluster does not encrypt, or not every node has its key ring yet."),
         version => format!(
-            "{table}\n\nThe current version is {version}, with {}.{advice}",
+            "{table}\n\nThe current version is {version}, with {}.{advice}{abandoned}",
             counted(status.erased_users, "erased user")
         ),
     };
     let nodes: Value = status.nodes.iter().map(node_object).collect();
-    let object = json!({ "version": status.key_ring_version, "erased_users": status.erased_users, "nodes": nodes });
+    let object = json!({
+        "version": status.key_ring_version, "erased_users": status.erased_users, "nodes": nodes, "abandoned_keys": abandoned_keys,
+    });
+    let is_current = |node: &NodeSecurity| node.key_ring_version == status.key_ring_version && node.problem.is_empty();
     conclude(
         global,
         &text,
         &object,
-        !status.nodes.is_empty()
-            && status
-                .nodes
-                .iter()
-                .all(|node| node.key_ring_version == status.key_ring_version && node.problem.is_empty()),
+        !status.nodes.is_empty() && status.nodes.iter().all(is_current) && abandoned.is_empty(),
     )
 }
 
@@ -107,10 +125,12 @@ pub(super) async fn erase(global: &Global, users: Vec<OsString>, yes: bool) -> O
             on_one_line(&node.problem)
         );
     }
+    let (abandoned, abandoned_keys) = describe_abandoned(&erased.abandoned_keys);
+    text += &abandoned;
     let backup = |backup: &Backup| json!({ "url": backup.url, "number": backup.number, "at_ms": backup.at_ms });
     let object = json!({
         "keys": erased.keys, "databases": erased.databases, "backups": backups.iter().map(backup).collect::<Value>(),
-        "pending_nodes": erased.pending_nodes.iter().map(node_object).collect::<Value>(),
+        "pending_nodes": erased.pending_nodes.iter().map(node_object).collect::<Value>(), "abandoned_keys": abandoned_keys,
     });
-    conclude(global, &text, &object, erased.pending_nodes.is_empty())
+    conclude(global, &text, &object, erased.pending_nodes.is_empty() && abandoned.is_empty())
 }

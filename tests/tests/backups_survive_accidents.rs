@@ -1,0 +1,58 @@
+//! A wrong clock does not move a change to another moment, a full disk does not stop a backup, and a restore waits for free space.
+
+use anyhow::{Result, ensure};
+use cirrus_tests::backups::{moment, wait_archived};
+use cirrus_tests::cluster::{ClusterOptions, Fault, TestCluster};
+use cirrus_tests::outcome::TestResult;
+use cirrus_tests::wait::eventually;
+
+use crate::operators_see_what_is_wrong::wait_for_warning;
+
+async fn fill_disks(cluster: &TestCluster) -> Result<()> {
+    let client = cluster.client(true).await?;
+    cluster.node_ids().into_iter().try_for_each(|id| cluster.set_fault(id, Fault::DiskIsNearlyFull, true))?;
+    eventually("the nodes notice their free space", async || {
+        let refused = client.put("probe", "value").await.is_err();
+        // A restore needs an empty cluster.
+        client.delete("probe").await?;
+        ensure!(refused);
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn such_as_a_wrong_clock_and_full_disks() -> TestResult {
+    let options = |nodes| ClusterOptions { nodes, shards: 1, faults: true, ..Default::default() };
+    let cluster = TestCluster::start(options(3)).await?;
+    let (client, url) = (cluster.client(true).await?, cluster.begin_archive().await?);
+    cluster.set_fault(cluster.leader_of_shard(1).await?, Fault::ClockIsADayAhead, true)?;
+    wait_for_warning(&cluster, "clock", true).await?;
+    // The corrected clock is only as exact as the messages between the nodes are fast.
+    let pause = || tokio::time::sleep(std::time::Duration::from_secs(1));
+    client.put("key", "before").await?;
+    pause().await;
+    let between = moment().await?.to_string();
+    pause().await;
+    client.put("key", "after").await?;
+    fill_disks(&cluster).await?;
+    cluster.command_line().json(&["backup", "create"]).await?;
+    wait_archived(&cluster).await?;
+
+    let heir = TestCluster::start(options(1)).await?;
+    let (cirrus, restore) = (heir.command_line(), ["restore", &url, "--at", &between]);
+    fill_disks(&heir).await?;
+    let free_space = async {
+        eventually("the restore has begun", async || {
+            ensure!(heir.log_of(1)?.contains("a restore has begun"));
+            Ok(())
+        })
+        .await?;
+        pause().await;
+        ensure!(!heir.log_of(1)?.contains("restored from"), "the restore has filled a full disk");
+        heir.set_fault(1, Fault::DiskIsNearlyFull, false)
+    };
+    tokio::try_join!(cirrus.succeeds(&restore), free_space)?;
+    assert_eq!(cirrus.succeeds(&["get", "key"]).await?.trim(), "before");
+    Ok(())
+}

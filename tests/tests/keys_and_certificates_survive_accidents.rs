@@ -1,0 +1,173 @@
+//! A kill, a full disk, a lost disk or a wrong clock neither loses a key or a certificate, nor keeps one that should be gone.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use cirrus_tests::backups::files_below;
+use cirrus_tests::cluster::{ClusterOptions, Fault, TestCluster};
+use cirrus_tests::command_line::CommandLine;
+use cirrus_tests::outcome::TestResult;
+use cirrus_tests::wait::eventually;
+use serde_json::Value;
+
+/// Plays a key management service that all nodes share.
+const KEY_SERVICE: &str = r#"#!/bin/sh
+set -e
+cd "$(dirname "$0")/service"
+case $1 in
+    create) id=$(od -An -N8 -tx1 /dev/urandom | tr -d ' \n'); od -An -N32 -tx1 -v /dev/urandom | tr -d ' \n' >"$id.key"; echo "$id $(cat "$id.key")" ;;
+    get) cat "$2.key" ;;
+    destroy) rm -f "$2.key" ;;
+esac
+"#;
+
+/// Waits until all nodes have the current key ring, and returns the sorted ids of their cluster keys.
+async fn current_keys(cirrus: &CommandLine) -> Result<Vec<String>> {
+    eventually("all key rings are current", async || {
+        let run = cirrus.run(&["key", "status", "-o", "json"]).await?;
+        ensure!(run.code == 0, "{run:?}");
+        let status: Value = serde_json::from_str(&run.output)?;
+        let nodes = status["nodes"].as_array().context("no nodes")?;
+        let mut ids: Vec<_> =
+            nodes.iter().filter_map(|node| node["cluster_key_id"].as_str()).map(str::to_owned).collect();
+        ids.sort();
+        Ok(ids)
+    })
+    .await
+}
+
+fn keys_in(directory: &Path) -> Result<Vec<String>> {
+    let name = |file: &std::path::PathBuf| Some(file.file_name()?.to_str()?.trim_end_matches(".key").to_owned());
+    Ok(files_below(directory)?.iter().filter_map(name).collect())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_service_keeps_only_the_current_keys() -> TestResult {
+    let directory = tempfile::tempdir()?;
+    let (program, service) = (directory.path().join("keys"), directory.path().join("service"));
+    std::fs::create_dir(&service)?;
+    std::fs::write(&program, KEY_SERVICE)?;
+    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o700))?;
+    let config = format!("[encryption]\nkey_command = {program:?}\n");
+    let options = ClusterOptions { shards: 1, config, faults: true, encrypted: false, ..Default::default() };
+    let mut cluster = TestCluster::start(options).await?;
+    let cirrus = cluster.command_line();
+    cirrus.succeeds(&["put", "{bob}.value", "kept"]).await?;
+    let first = current_keys(&cirrus).await?;
+
+    // The key of a lost disk stays as long as a copy of the key ring may need it.
+    cluster.kill9(2).await?;
+    cluster.wipe(2)?;
+    cluster.restart(2).await?;
+    current_keys(&cirrus).await?;
+    assert!(first.iter().all(|id| service.join(format!("{id}.key")).exists()));
+    cirrus.run(&["erase-user", "ada", "--yes"]).await?;
+    assert_eq!(current_keys(&cirrus).await?, keys_in(&service)?, "the key of the lost disk is left");
+
+    // A node that cannot store its key ring says so, and has its old key and one new key meanwhile.
+    cluster.set_fault(3, Fault::SmallFilesFail, true)?;
+    let erased = cirrus.run(&["erase-user", "eve", "--yes"]).await?;
+    assert!(
+        erased.code == 1 && erased.output.contains("Node 3 STILL HAS") && erased.output.contains("No space"),
+        "{erased:?}"
+    );
+    eventually("the other nodes have replaced their keys", async || {
+        let keys = keys_in(&service)?;
+        ensure!(keys.len() == 4, "{keys:?}");
+        Ok(())
+    })
+    .await?;
+    cluster.set_fault(3, Fault::SmallFilesFail, false)?;
+    assert_eq!(current_keys(&cirrus).await?, keys_in(&service)?);
+    assert_eq!(cirrus.succeeds(&["get", "{bob}.value"]).await?.trim(), "kept");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_erasure_names_the_key_of_a_lost_machine() -> TestResult {
+    let mut cluster = TestCluster::start(ClusterOptions { shards: 1, encrypted: true, ..Default::default() }).await?;
+    let (cirrus, keys) = (cluster.command_line(), cluster.key_directory(2)?);
+    current_keys(&cirrus).await?;
+    cluster.kill9(2).await?;
+    let lost = keys_in(&keys)?.concat();
+    cluster.wipe(2)?;
+    std::fs::remove_dir_all(&keys)?;
+    cluster.restart(2).await?;
+    let erased = cirrus.run(&["erase-user", "ada", "--yes"]).await?;
+    assert!(erased.code == 1 && erased.output.contains(&format!("`cirrus key forget {lost}`")), "{erased:?}");
+    assert_eq!(cirrus.run(&["key", "status"]).await?.code, 1);
+    cirrus.run(&["key", "forget", &lost]).await?;
+    let in_use = current_keys(&cirrus).await?.remove(0);
+    assert!(cirrus.fails(&["key", "forget", &in_use]).await?.contains("is not abandoned"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_kill_while_a_file_is_replaced_loses_nothing() -> TestResult {
+    // The node is alone, so no other one could give it the key ring.
+    let options =
+        ClusterOptions { nodes: 1, shards: 1, secure: true, encrypted: true, faults: true, ..Default::default() };
+    let mut cluster = TestCluster::start(options).await?;
+    let cirrus = cluster.command_line();
+    for user in ["ada", "bob"] {
+        cirrus.succeeds(&["put", user, "value"]).await?;
+    }
+    let steps = [
+        ("KEYRING", &["erase-user", "ada", "--yes"][..]),
+        ("keys-1/", &["key", "rotate"]),
+        ("node-1/tls.crt", &["cert", "rotate"]),
+    ];
+    for (file, command) in steps {
+        let before = current_keys(&cirrus).await?;
+        cluster.kill_at(file)?;
+        tokio::select! {
+            killed = cluster.killed() => drop(killed?),
+            ended = cirrus.run(command) => drop((ended?, cluster.killed().await?)),
+        }
+        cluster.restart(1).await?;
+        if command[0] != "cert" {
+            current_keys(&cirrus).await?;
+            assert!(!keys_in(&cluster.key_directory(1)?)?.contains(&before[0]), "after a kill at {file}");
+        }
+        assert_eq!(
+            (cirrus.run(&["get", "ada"]).await?.code, cirrus.succeeds(&["get", "bob"]).await?.trim()),
+            (1, "value")
+        );
+    }
+    // Repeating the commands completes the rotation, and a repetition after that changes nothing.
+    cirrus.succeeds(&["cert", "rotate"]).await?;
+    for _ in 0..2 {
+        let status = cirrus.json(&["cert", "rotate", "--finish"]).await?;
+        assert_eq!((&status["authority"], &status["rotating"]), (&2.into(), &false.into()));
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wrong_clock_neither_ends_nor_extends_a_token() -> TestResult {
+    let cluster =
+        TestCluster::start(ClusterOptions { shards: 1, secure: true, faults: true, ..Default::default() }).await?;
+    let (cirrus, leader) = (cluster.command_line(), cluster.leader_of_shard(1).await?);
+    let earlier = cirrus.token(&["--ttl", "1h"]).await?;
+    cluster.set_fault(leader, Fault::ClockIsADayAhead, true)?;
+    eventually("the cluster notices the wrong clock", async || {
+        let warnings = format!("{:?}", cluster.status().await?.warnings);
+        ensure!(warnings.contains("clock"), "{warnings}");
+        Ok(())
+    })
+    .await?;
+    let endpoints = cluster.endpoint(leader)?;
+    let brief = CommandLine { endpoints, ..cluster.command_line() }.token(&["--ttl", "1s"]).await?;
+    let (earlier, brief) = (
+        cluster.command_line_with(&[("CIRRUS_TOKEN", &earlier)])?,
+        cluster.command_line_with(&[("CIRRUS_TOKEN", &brief)])?,
+    );
+    eventually("the brief token expires", async || {
+        ensure!(brief.run(&["put", "key", "value"]).await?.errors.contains("expired"));
+        Ok(())
+    })
+    .await?;
+    earlier.succeeds(&["put", "key", "value"]).await?;
+    Ok(())
+}
