@@ -15,8 +15,9 @@ use serde_json::Value;
 const KEY_SERVICE: &str = r#"#!/bin/sh
 set -e
 cd "$(dirname "$0")/service"
+random() { od -An -N"$1" -tx1 -v /dev/urandom | tr -d ' \n'; }
 case $1 in
-    create) id=$(od -An -N8 -tx1 /dev/urandom | tr -d ' \n'); od -An -N32 -tx1 -v /dev/urandom | tr -d ' \n' >"$id.key"; echo "$id $(cat "$id.key")" ;;
+    create) id=$(random 8); random 32 >"$id.key"; echo "$id $(cat "$id.key")" ;;
     get) cat "$2.key" ;;
     destroy) rm -f "$2.key" ;;
 esac
@@ -152,8 +153,7 @@ async fn a_wrong_clock_neither_ends_nor_extends_a_token() -> TestResult {
     let earlier = cirrus.token(&["--ttl", "1h"]).await?;
     cluster.set_fault(leader, Fault::ClockIsADayAhead, true)?;
     eventually("the cluster notices the wrong clock", async || {
-        let warnings = format!("{:?}", cluster.status().await?.warnings);
-        ensure!(warnings.contains("clock"), "{warnings}");
+        ensure!(cluster.log_of(leader)?.contains("clock differs"));
         Ok(())
     })
     .await?;
