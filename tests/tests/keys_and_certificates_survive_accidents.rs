@@ -57,14 +57,17 @@ async fn a_key_service_keeps_only_the_current_keys() -> TestResult {
     cirrus.succeeds(&["put", "{bob}.value", "kept"]).await?;
     let first = current_keys(&cirrus).await?;
 
-    // The key of a lost disk stays as long as a copy of the key ring may need it.
+    // The keys of a lost file and of a lost disk stay as long as a copy of the key ring may need them.
+    cluster.kill9(1).await?;
+    std::fs::remove_file(cluster.data_directory(1)?.join("KEYRING"))?;
+    cluster.restart(1).await?;
     cluster.kill9(2).await?;
     cluster.wipe(2)?;
     cluster.restart(2).await?;
     current_keys(&cirrus).await?;
     assert!(first.iter().all(|id| service.join(format!("{id}.key")).exists()));
     cirrus.run(&["erase-user", "ada", "--yes"]).await?;
-    assert_eq!(current_keys(&cirrus).await?, keys_in(&service)?, "the key of the lost disk is left");
+    assert_eq!(current_keys(&cirrus).await?, keys_in(&service)?, "an old key is left");
 
     // A node that cannot store its key ring says so, and has its old key and one new key meanwhile.
     cluster.set_fault(3, Fault::SmallFilesFail, true)?;

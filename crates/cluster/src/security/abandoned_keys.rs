@@ -24,20 +24,27 @@ impl ClusterNode {
         abandoned.map(|(id, key)| AbandonedKey { cluster_key_id: id.clone(), node_id: key.node_id }).collect()
     }
 
-    /// Stores the id of this node's key in the catalog, in place of its earlier ones, which it has destroyed.
+    /// Stores the id of this node's key in the catalog, in place of its keys for outdated key rings.
     pub(super) async fn register_cluster_key(
         &self,
-        known: &StoredEncryption,
+        keys: &ClusterKeys,
         file: &KeyRingFile,
         key_ring_version: u64,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        if known.cluster_keys.contains_key(&file.cluster_key_id) || !self.is_registered() {
+        let mut known = self.record::<StoredEncryption>()?.cluster_keys;
+        let is_listed = known.remove(&file.cluster_key_id).is_some();
+        known.retain(|_, key| key.owner == file.owner && key.key_ring_version < key_ring_version);
+        if is_listed && known.is_empty() || !self.is_registered() {
             return Ok(());
+        }
+        // They are gone already, unless the node has lost the file that named them.
+        for id in known.keys() {
+            keys.destroy(&self.config.machine.disk, id).await?;
         }
         let register = |record: &mut StoredEncryption| {
             let key = StoredClusterKey { node_id: self.config.node_id, owner: file.owner.clone(), key_ring_version };
-            record.cluster_keys.retain(|_, other| other.owner != key.owner);
+            record.cluster_keys.retain(|id, _| !known.contains_key(id));
             record.cluster_keys.insert(file.cluster_key_id.clone(), key);
             Ok(())
         };

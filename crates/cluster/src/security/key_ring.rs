@@ -96,8 +96,7 @@ impl ClusterNode {
         // A key service may have taken a long time.
         let deadline = Instant::now() + UPKEEP_BOUND;
         if record.version > 0 && ring.version() > 0 {
-            self.register_cluster_key(&record, &contents, ring.version(), deadline).await?;
-            // The key ring may be newer than the record that was read before it.
+            self.register_cluster_key(&file.keys, &contents, ring.version(), deadline).await?;
             let abandoned = (self.abandoned_keys(&self.record()?), ring.version());
             if abandoned != file.tried {
                 self.destroy_abandoned_keys(&file.keys, &abandoned.0, deadline).await?;
