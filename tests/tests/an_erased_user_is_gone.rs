@@ -149,5 +149,9 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
     heir.start_all().await?;
     let restored = heir.command_line().run(&["restore", &url, "--at", &before_ms]).await?;
     assert_eq!((restored.code, heir.contents().await?), (0, others), "{restored:?}");
+
+    // The former cluster's keys would undo an erasure in the new one.
+    let erased = heir.command_line().run(&["erase-user", "bob", "--yes"]).await?;
+    assert!(erased.code == 1 && erased.output.contains("from whose backup"), "{erased:?}");
     Ok(())
 }

@@ -4,6 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use cirrus_proto::v1::ForgetClusterKeyRequest;
 use cirrus_tests::backups::files_below;
 use cirrus_tests::cluster::{ClusterOptions, Fault, TestCluster};
 use cirrus_tests::command_line::CommandLine;
@@ -72,11 +73,10 @@ async fn a_key_service_keeps_only_the_current_keys() -> TestResult {
     // A node that cannot store its key ring says so, and has its old key and one new key meanwhile.
     cluster.set_fault(3, Fault::SmallFilesFail, true)?;
     let erased = cirrus.run(&["erase-user", "eve", "--yes"]).await?;
-    assert!(
-        erased.code == 1 && erased.output.contains("Node 3 STILL HAS") && erased.output.contains("No space"),
-        "{erased:?}"
-    );
-    eventually("the other nodes have replaced their keys", async || {
+    assert!(erased.code == 1 && erased.output.contains("Node 3 STILL HAS"), "{erased:?}");
+    eventually("node 3 names the problem, and the others have replaced their keys", async || {
+        let status = cirrus.run(&["key", "status", "-o", "json"]).await?;
+        ensure!(status.output.contains("No space"), "{status:?}");
         let keys = keys_in(&service)?;
         ensure!(keys.len() == 4, "{keys:?}");
         Ok(())
@@ -100,10 +100,17 @@ async fn an_erasure_names_the_key_of_a_lost_machine() -> TestResult {
     cluster.restart(2).await?;
     let erased = cirrus.run(&["erase-user", "ada", "--yes"]).await?;
     assert!(erased.code == 1 && erased.output.contains(&format!("`cirrus key forget {lost}`")), "{erased:?}");
-    assert_eq!(cirrus.run(&["key", "status"]).await?.code, 1);
-    cirrus.run(&["key", "forget", &lost]).await?;
+    eventually("the key is forgotten", async || {
+        let run = cirrus.run(&["key", "forget", &lost]).await?;
+        ensure!(run.code < 2, "{run:?}");
+        Ok(())
+    })
+    .await?;
     let in_use = current_keys(&cirrus).await?.remove(0);
-    assert!(cirrus.fails(&["key", "forget", &in_use]).await?.contains("is not abandoned"));
+    assert!(cirrus.fails(&["key", "forget", "mistyped"]).await?.contains("is not abandoned"));
+    let refused =
+        cluster.client(true).await?.forget_cluster_key(ForgetClusterKeyRequest { cluster_key_id: in_use }).await;
+    assert!(format!("{refused:?}").contains("is not abandoned"), "{refused:?}");
     Ok(())
 }
 

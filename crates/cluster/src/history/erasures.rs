@@ -22,7 +22,7 @@ pub(super) async fn latest_erasures(archive: &Archive) -> Result<StoredEncryptio
     Ok(latest)
 }
 
-/// Reads the catalog's base in a backup, and its log from there to the end of the archive.
+/// Reads the catalog's base in a backup, and its log from there to the end of the archive. After a failure, `latest` keeps what was found.
 async fn read_from(archive: &Archive, manifest: &Manifest, latest: &mut StoredEncryption) -> Result<(), Failure> {
     let Some((base, mut cursor)) =
         manifest.shards.iter().map(base_of).find(|(_, start)| start.shard_id == CATALOG_SHARD)

@@ -84,7 +84,9 @@ impl ClusterNode {
     ) -> Result<Origin, Failure> {
         self.check_has_history()?;
         // Without this, the cluster would be closed, and could neither be filled nor opened again.
-        self.evaluators.rights().keys().ring()?;
+        let with_cause =
+            |failure: Failure| Failure { message: self.security_not_ready().unwrap_or(failure.message), ..failure };
+        self.evaluators.rights().keys().ring().map_err(with_cause)?;
         let plan = RestorePlan::new(&request).await?;
         let token = self.close_for_restore().await?;
         let loaded = tokio::select! {
@@ -175,7 +177,7 @@ impl ClusterNode {
 
     async fn load(&self, plan: &RestorePlan, token: u64, progress: &RestoreProgress) -> Result<(), Failure> {
         if self.evaluators.rights().keys().encrypts() {
-            self.repeat_erasures(&latest_erasures(&plan.archive).await?).await?;
+            self.inherit_key_ring(&latest_erasures(&plan.archive).await?).await?;
         }
         let bases = plan.manifest.shards.iter().flat_map(|shard| &shard.base);
         progress

@@ -59,18 +59,23 @@ impl ClusterNode {
         Ok(status)
     }
 
-    /// Repeats the erasures of another cluster with the same key ring, if this cluster began with an older copy of it.
-    pub(crate) async fn repeat_erasures(&self, theirs: &StoredEncryption) -> Result<(), Failure> {
+    /// Takes over from a former cluster with the same key ring: repeats its erasures if this cluster began with an older copy, and lists
+    /// its cluster keys.
+    pub(crate) async fn inherit_key_ring(&self, theirs: &StoredEncryption) -> Result<(), Failure> {
         let (ring, generations) =
             (self.key_ring()?, || theirs.generations.iter().map(|(leaf, generation)| (*leaf, *generation)));
-        if theirs.key_ring_id == ring.id() && generations().any(|(leaf, generation)| ring.generation(leaf) < generation)
-        {
+        if theirs.key_ring_id != ring.id() {
+            return Ok(());
+        }
+        if generations().any(|(leaf, generation)| ring.generation(leaf) < generation) {
             tracing::warn!(
                 "the key ring is older than an erasure in the archive: repeats the erasure. Destroy the copy of this key ring"
             );
             self.next_key_ring(|record| add_erasures(record, generations())).await?;
+            // That did not wait for slow nodes. If this one still had the old keys, it would open the values and store them again.
+            self.learn_rights(Instant::now() + REQUEST_BOUND).await?;
         }
-        Ok(())
+        self.inherit_cluster_keys(theirs, Instant::now() + REQUEST_BOUND).await
     }
 
     fn key_ring(&self) -> Result<std::sync::Arc<cirrus_encryption::KeyRing>, Failure> {

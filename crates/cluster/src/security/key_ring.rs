@@ -10,12 +10,13 @@ use std::sync::atomic::Ordering;
 use cirrus_encryption::{KeyRing, unwrap, wrap};
 use cirrus_proto::internal::v1::security_request::Kind as Question;
 use cirrus_proto::internal::v1::{Blank, KeyRingFile, StoredEncryption, StoredKeyRing};
-use cirrus_proto::v1::{AbandonedKey, NodeSecurity};
+use cirrus_proto::v1::NodeSecurity;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{seal, unseal};
 use prost::Message as _;
 use tokio::time::Instant;
 
+use super::abandoned_keys::Attempts;
 use super::cluster_keys::{on_disk, store};
 use super::erasure::add_erasures;
 use super::{ClusterKeys, UPKEEP_BOUND};
@@ -33,8 +34,7 @@ pub(super) struct RingFile {
     is_stored: bool,
     /// The key ring in them, if this node has wrapped it and can open it.
     wrapped: Option<Arc<KeyRing>>,
-    /// The abandoned keys that the node has tried to destroy, and the key ring's version then. A service may charge for each attempt.
-    tried: (Vec<AbandonedKey>, u64),
+    attempts: Attempts,
     /// When the node last checked that its cluster key still exists.
     checked_at: Instant,
 }
@@ -47,7 +47,7 @@ impl RingFile {
             contents: None,
             is_stored: true,
             wrapped: None,
-            tried: Default::default(),
+            attempts: Attempts::default(),
             checked_at: Instant::now(),
         }
     }
@@ -90,27 +90,24 @@ impl ClusterNode {
             }
             _ => return Ok(()),
         }
+        let is_in_force = keys.ring().is_ok();
         let Some(ring) = keys.held() else { return Ok(()) };
+        // Until a copy from another cluster is in force, it has that cluster's version, which says nothing about this one's erasures.
+        let key_ring_version = if is_in_force { ring.version() } else { 0 };
         self.check_cluster_key(file).await;
         let contents = self.write_key_ring(file, &ring).await?;
-        // A key service may have taken a long time.
-        let deadline = Instant::now() + UPKEEP_BOUND;
-        if record.version > 0 && ring.version() > 0 {
-            self.register_cluster_key(&file.keys, &contents, ring.version(), deadline).await?;
-            let abandoned = (self.abandoned_keys(&self.record()?), ring.version());
-            if abandoned != file.tried {
-                self.destroy_abandoned_keys(&file.keys, &abandoned.0, deadline).await?;
-                file.tried = abandoned;
-            }
+        if is_in_force {
+            self.register_cluster_key(&file.keys, &contents, key_ring_version).await?;
+            self.destroy_abandoned_keys(&file.keys, &mut file.attempts).await?;
         }
         // An erasure waits for this, so it comes after all old keys are destroyed.
         *self.security.stored_ring.lock() = NodeSecurity {
             key_ring_id: ring.id().to_owned(),
-            key_ring_version: ring.version(),
+            key_ring_version,
             cluster_key_id: contents.cluster_key_id,
             ..NodeSecurity::default()
         };
-        self.publish_key_ring(&record, &ring, deadline).await
+        self.publish_key_ring(&record, &ring, Instant::now() + UPKEEP_BOUND).await
     }
 
     /// If somebody has destroyed the cluster key, only this process still has the key ring, so it must write it again.

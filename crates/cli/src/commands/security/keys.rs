@@ -22,9 +22,14 @@ const COPY_AGAIN: &str =
 /// Returns the text and the JSON that ask an operator to destroy keys.
 fn describe_abandoned(keys: &[AbandonedKey]) -> (String, Value) {
     let line = |AbandonedKey { cluster_key_id: id, node_id }: &AbandonedKey| {
+        let origin = match node_id {
+            0 => {
+                "The cluster from whose backup this one was restored has it, and needs it as long as it runs".to_owned()
+            }
+            _ => format!("Node {node_id} had it before it was removed or lost its disk, and no node can reach it"),
+        };
         format!(
-            "\n\nNO NODE CAN REACH THE CLUSTER KEY {id}, which node {node_id} had before it was removed or lost its disk. It opens an \
-             older key ring. Destroy it, and run `cirrus key forget {id}`."
+            "\n\nTHE CLUSTER KEY {id} STILL OPENS AN OLDER KEY RING. {origin}. Destroy it, and run `cirrus key forget {id}`."
         )
     };
     let object = |key: &AbandonedKey| json!({ "cluster_key_id": key.cluster_key_id, "node_id": key.node_id });
@@ -46,7 +51,15 @@ pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
             global.client_for_the_past().await?.rotate_cluster_keys(RotateClusterKeysRequest {}).await?
         }
         KeyCommand::Forget { id } => {
-            global.client().await?.forget_cluster_key(ForgetClusterKeyRequest { cluster_key_id: id }).await?
+            // The cluster accepts an unknown id, so that a request can be repeated. Here it is probably a typing mistake.
+            let client = global.client().await?;
+            let listed = client.get_security_status(GetSecurityStatusRequest {}).await?.abandoned_keys;
+            if listed.iter().all(|key| key.cluster_key_id != id) {
+                return Err(CommandError::local(format!(
+                    "{id} is not abandoned: `cirrus key status` names the keys that are"
+                )));
+            }
+            client.forget_cluster_key(ForgetClusterKeyRequest { cluster_key_id: id }).await?
         }
     };
     let (abandoned, abandoned_keys) = describe_abandoned(&status.abandoned_keys);
@@ -115,7 +128,8 @@ pub(super) async fn erase(global: &Global, users: Vec<OsString>, yes: bool) -> O
         );
     }
     if erased.keys + erased.databases == 0 {
-        text += "\n\nTHERE WAS NO PRESENT DATA: check the spelling.";
+        text += "\n\nTHERE WAS NO PRESENT DATA: check the spelling. A user owns the keys with the hash tag {NAME}, and the \
+                 databases NAME/….";
     }
     text += COPY_AGAIN;
     for node in &erased.pending_nodes {
