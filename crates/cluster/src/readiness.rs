@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
+use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_proto::internal::v1::{ShardLayout, StoredLayout};
 use cirrus_replication::Shard;
 
@@ -58,7 +58,7 @@ impl ClusterNode {
                     true => self.missing_voter(&layout, &shards),
                     false => self.still_filling(&shards, members.len()),
                 })
-                .or_else(|| self.missing_feature_level(shards.get(&CATALOG_SHARD)?))
+                .or_else(|| self.unread_catalog())
                 .or_else(|| self.security_not_ready());
         }
         if let Some((node_id, refusal)) = self.replication.refusals().into_iter().next() {
@@ -69,18 +69,11 @@ impl ClusterNode {
         Some(describe(&leaderless, shards.len(), &unreached))
     }
 
-    /// A new node refuses backups, restores and changes of roles until it has stored the level that its catalog names. A later rise does
-    /// not count, since it would take all nodes out of a load balancer at the same moment.
-    fn missing_feature_level(&self, catalog: &Shard) -> Option<String> {
-        if self.replication.feature_level() > 0 {
-            return None;
-        }
-        match catalog::cluster(&catalog.view()) {
-            Ok(cluster) => cluster
-                .filter(|cluster| cluster.feature_level > 0)
-                .map(|_| "has not stored the feature level yet".to_owned()),
-            Err(failure) => Some(format!("cannot read the catalog: {}", failure.message)),
-        }
+    /// The layout's task notes the members after it has stored the feature level. Before that, the node would refuse backups, restores
+    /// and changes of roles.
+    fn unread_catalog(&self) -> Option<String> {
+        let has_read = self.security.member_ids.read().contains(&self.config.node_id);
+        (!has_read).then(|| "has not put the catalog into force yet".to_owned())
     }
 
     /// Whether a shard is short of a voter unless this node votes in it. A replica that moves here from another node does not count, so
