@@ -51,11 +51,13 @@ impl CommandLine {
     /// Returns the output of a run that must succeed.
     ///
     /// # Panics
-    /// If the run fails, or writes to standard error.
+    /// If the run fails, or writes anything but progress to standard error.
     pub async fn succeeds(&self, arguments: &[&str]) -> Result<String> {
         let run = self.run(arguments).await?;
         assert_eq!(run.code, 0, "cirrus {arguments:?}: {run:?}");
-        assert_eq!(run.errors, "", "cirrus {arguments:?} succeeds and complains");
+        // On a busy machine, a change of the cluster takes long enough to report its progress.
+        let complaint = run.errors.lines().find(|line| !line.contains(" to go, about "));
+        assert_eq!(complaint, None, "cirrus {arguments:?} succeeds and complains: {}", run.errors);
         Ok(run.output)
     }
 

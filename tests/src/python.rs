@@ -59,6 +59,12 @@ pub async fn with_cirrus() -> Result<PathBuf> {
     // Use this test's target directory, which already contains most of the libraries that the package needs.
     let target = profile_directory()?.parent().context("the target directory")?.to_owned();
     script.args(["--profile", "dev"]).env("CARGO_TARGET_DIR", target);
+    // The test runner sets these. The build script of `ring` watches them, so they would make cargo compile much of the package again.
+    let is_about_tests =
+        |name: &str| name == "OUT_DIR" || name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_about_tests)) {
+        script.env_remove(name);
+    }
     let printed = run(&mut script, Duration::from_secs(280)).await?;
     let wheel = printed.lines().next().context("the script prints the wheel's path")?;
     let mut hash = DefaultHasher::new();

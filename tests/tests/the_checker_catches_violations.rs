@@ -1,8 +1,9 @@
 //! The linearizability checker accepts exactly the histories of a linearizable object.
 #![allow(clippy::unwrap_used)]
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use cirrus_machine::threads::cpu_time;
 use cirrus_tests::checker::{Verdict, check};
 use cirrus_tests::history::{Event, History, Operation, Outcome};
 use proptest::prelude::*;
@@ -302,16 +303,17 @@ fn ten_thousand_operations_on_one_key_are_checked_in_seconds() {
     let (answered, total) = (events.iter().filter(|event| event.returned.is_some()).count(), events.len());
     assert!(total > 10_000, "only {total} operations");
 
-    let started = Instant::now();
+    // Other tests share the processors, so only this thread's time counts.
+    let started = cpu_time();
     accepts(&events);
-    let accepted_in = started.elapsed();
+    let accepted_in = cpu_time() - started;
 
     // The last read returns a value that was never written. To reject it, the checker must try every order of the operations before it.
     let read = events.iter_mut().rfind(|event| matches!(event.returned, Some((_, Outcome::Value(_))))).unwrap();
     read.returned = read.returned.map(|(tick, _)| (tick, Outcome::Value(Some(1_000_000))));
-    let started = Instant::now();
+    let started = cpu_time();
     let rejected = verdict(&events);
-    let rejected_in = started.elapsed();
+    let rejected_in = cpu_time() - started;
     eprintln!("{answered} answered of {total} operations: accepted in {accepted_in:?}, rejected in {rejected_in:?}");
     assert!(matches!(rejected, Verdict::Violated(_)), "{rejected:?}");
     assert!(accepted_in + rejected_in < Duration::from_secs(30), "took {accepted_in:?} and {rejected_in:?}");
