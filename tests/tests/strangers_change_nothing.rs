@@ -149,6 +149,22 @@ fn takeover(opening: &internal::LinkOpening) -> Vec<u8> {
     [framed(b"\0CIRRUS2", &opening.encode_to_vec()), framed(b"", &message.encode_to_vec())].concat()
 }
 
+/// Returns a mutated takeover that does not claim to come from node 3. One flipped bit turns node 2 into node 3, and with its certificate,
+/// that would be a member acting as itself, which may begin an election.
+fn forged_takeover(opening: &internal::LinkOpening) -> Vec<u8> {
+    let sender = |packet: &[u8]| {
+        let (length, rest) = packet.get(8..)?.split_first_chunk()?;
+        let opening = internal::LinkOpening::decode(rest.get(..u32::from_be_bytes(*length) as usize)?).ok()?;
+        Some(opening.from?.node?.node_id)
+    };
+    loop {
+        let packet = mutate(takeover(opening));
+        if sender(&packet) != Some(3) {
+            return packet;
+        }
+    }
+}
+
 /// Sends `count` requests to every method. Returns how many of them each method has accepted.
 async fn call_all(
     attacker: &Attacker,
@@ -268,7 +284,7 @@ async fn mutated_packets_to_every_method_and_to_the_link_change_nothing() -> Tes
             attacker.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect::<Vec<_>>().concat();
         let put = format!("PUT /v1/keys/victim HTTP/1.1\r\nHost: {http}\r\n{headers}Content-Length: 6\r\n\r\nforged");
         let attack = async |_| {
-            send(&attacker.connector, &address, &mutate(takeover(&opening))).await?;
+            send(&attacker.connector, &address, &forged_takeover(&opening)).await?;
             // These connectors only speak HTTP/2 over TLS, so the HTTP port gets the credentials without it.
             let request = mutate(put.clone().into());
             send(&Connector::default(), &http, &request).await.map(drop)
