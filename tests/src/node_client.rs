@@ -13,7 +13,6 @@ use cirrus_proto::v1::{
     ReadConsistency, RequestId, ScanRequest, ScanResponse, StatusRequest, StatusResponse, UploadLibraryRequest,
 };
 use cirrus_proto::{Advice, Failure, Reason, was_never_sent};
-use hyper_util::rt::TokioIo;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
@@ -64,15 +63,7 @@ impl NodeClient {
             .http2_keep_alive_interval(Duration::from_secs(2))
             .keep_alive_timeout(Duration::from_secs(5))
             .tcp_nodelay(true);
-        let channel = if connector.is_plain_tcp() {
-            endpoint.connect_lazy()
-        } else {
-            let address = address.to_owned();
-            endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
-                let (connector, address) = (connector.clone(), address.clone());
-                async move { connector.connect(&address).await.map(TokioIo::new) }
-            }))
-        };
+        let channel = connector.channel(&endpoint);
         Ok(NodeClient {
             address: address.to_owned(),
             key_value: KeyValueClient::with_interceptor(channel.clone(), WithDeadline(timeout)),

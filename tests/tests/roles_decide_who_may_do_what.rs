@@ -316,3 +316,22 @@ async fn passwords_and_jwts_identify_callers() -> TestResult {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_benchmark_measures_a_secure_cluster() -> TestResult {
+    let cluster = TestCluster::secure(1, 1, "").await?;
+    let token = cluster.account("bench", &["allow read,write prefix=bench/"]).await?;
+    let cirrus = cluster.command_line_with(&[("CIRRUS_TOKEN", &token)])?;
+    for mode in ["unary", "pipeline"] {
+        let brief = ["--clients", "2", "--window", "4", "--seconds", "1", "--warmup-seconds", "0"];
+        eventually("a run has no errors, and reports the server's processor time", async || {
+            let run = cirrus.run(&[&["bench", "kv", "--mode", mode, "-o", "json"][..], &brief].concat()).await?;
+            ensure!(run.code == 0, "{run:?}");
+            let report: Value = serde_json::from_str(&run.output)?;
+            ensure!(report["errors"] == json!({}) && report["server_cpu_us"].is_number(), "{report}");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}

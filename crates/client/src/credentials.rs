@@ -10,6 +10,8 @@ use cirrus_tls::{Files, Tls};
 use http::header::AUTHORIZATION;
 use http::{HeaderName, HeaderValue};
 use parking_lot::RwLock;
+use tonic::service::Interceptor;
+use tonic::{Request, Status};
 
 use crate::{ClientConfig, ClientError};
 
@@ -81,6 +83,16 @@ impl Authorization {
 
     pub(crate) fn header(&self) -> Option<(HeaderName, HeaderValue)> {
         self.0.read().clone()
+    }
+}
+
+/// Adds the header to the requests of a client that tonic has generated.
+impl Interceptor for Authorization {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some((name, value)) = self.header() {
+            request.metadata_mut().as_mut().insert(name, value);
+        }
+        Ok(request)
     }
 }
 

@@ -3,6 +3,7 @@
 //! All other crates use these through [`Machine`] and [`threads`], so that the simulator can replace them. A real node uses
 //! [`Machine::system`].
 
+mod channels;
 mod clock;
 mod connections;
 mod disk;

@@ -70,7 +70,7 @@ mod trimming;
 mod types;
 mod wire;
 
-pub use channel::{channel, connect_lazily};
+pub use channel::channel;
 pub use clock::{NodeClock, ShardClock, wall_clock};
 pub use convert::Malformed;
 pub use disk_health::DiskHealth;

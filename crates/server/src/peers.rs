@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use cirrus_machine::Connector;
 use cirrus_proto::Failure;
-use cirrus_replication::connect_lazily;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::grpc::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
@@ -69,7 +68,7 @@ impl Peers {
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .initial_stream_window_size(self.stream_window_bytes)
             .initial_connection_window_size(self.connection_window_bytes);
-        let channel = connect_lazily(&self.connector, &endpoint);
+        let channel = self.connector.channel(&endpoint);
         channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
     }

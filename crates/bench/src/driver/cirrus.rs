@@ -15,10 +15,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use cirrus_client::{Client, ClientConfig, ClientError};
+use cirrus_client::{Authorization, Client, ClientConfig, ClientError};
 use cirrus_proto::v1::StatusRequest;
 use cirrus_proto::v1::cluster_client::ClusterClient;
 use tokio::task::JoinHandle;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
 use super::{Driver, ServerTime, Session, grpc, patiently};
@@ -43,11 +44,14 @@ const PROCEDURE: &str = "bench.incr";
 /// requests.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
+/// A connection to one node, with the client's credentials.
+type Connection = InterceptedService<Channel, Authorization>;
+
 /// Connections to a cluster in which every shard has a leader.
 pub(crate) struct CirrusDriver {
     client: Client,
     /// The connections for pipelines, by node address. Each is opened when it is first used.
-    channels: Vec<(String, Vec<Channel>)>,
+    channels: Vec<(String, Vec<Connection>)>,
     refresher: JoinHandle<()>,
     /// Total CPU time of all calls, as reported in their answers, in microseconds.
     script_us: Arc<AtomicU64>,
@@ -74,8 +78,12 @@ impl CirrusDriver {
             Ok(client)
         })
         .await?;
-        let with_channels = |address: String| grpc::connections(&address, connections).map(|all| (address, all));
-        let channels = client.addresses().into_iter().map(with_channels).collect::<Result<_, _>>()?;
+        let authorized = |channel| Connection::new(channel, config.authorization.clone());
+        let mut channels = Vec::new();
+        for address in client.addresses() {
+            let all = grpc::connections(&config.connector, &address, connections)?;
+            channels.push((address, all.into_iter().map(authorized).collect()));
+        }
         let refreshed = client.clone();
         let refresher = tokio::spawn(async move {
             loop {

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_machine::Connector;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -34,7 +35,7 @@ impl EtcdDriver {
     pub(crate) async fn connect(endpoints: &[String], connections: usize, patience: Duration) -> anyhow::Result<Self> {
         let mut by_endpoint = Vec::new();
         for endpoint in endpoints {
-            let channels = grpc::connections(endpoint, connections)?;
+            let channels = grpc::connections(&Connector::default(), endpoint, connections)?;
             patiently(patience, &format!("etcd at {endpoint}"), async || {
                 let probe = RangeRequest { key: Bytes::from_static(b"bench/probe"), serializable: false };
                 KvClient::new(channels[0].clone()).range(probe).await?;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use cirrus_machine::Connector;
 use cirrus_proto::Failure;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
@@ -10,12 +11,12 @@ use tonic::transport::{Channel, Endpoint};
 use crate::recorder::OperationError;
 
 /// Returns HTTP/2 connections to one endpoint. Each is opened when it is first used, and again after it breaks.
-pub(crate) fn connections(address: &str, count: usize) -> anyhow::Result<Vec<Channel>> {
+pub(crate) fn connections(connector: &Connector, address: &str, count: usize) -> anyhow::Result<Vec<Channel>> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .with_context(|| format!("{address} is not an address"))?
         .connect_timeout(Duration::from_secs(5))
         .tcp_nodelay(true);
-    Ok((0..count).map(|_| endpoint.connect_lazy()).collect())
+    Ok((0..count).map(|_| connector.channel(&endpoint)).collect())
 }
 
 /// Converts a failed call to an error. The error's kind is the failure's reason if there is one, and otherwise the status code.

@@ -18,10 +18,9 @@ use futures::FutureExt as _;
 use futures::stream::{SelectAll, Stream, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::require_applied;
+use super::{Connection, require_applied};
 use crate::driver::{Answer, PipelinedSession, grpc};
 use crate::recorder::OperationError;
 use crate::workload::Request;
@@ -43,7 +42,7 @@ pub(crate) struct Pipeline {
 
 /// The connection to one node.
 struct Lane {
-    stub: KeyValueClient<Channel>,
+    stub: KeyValueClient<Connection>,
     /// Passes requests to the open stream; `None` if no stream is open. The queue needs no limit, because the window limits the number of
     /// requests.
     sender: Option<mpsc::UnboundedSender<PipelineRequest>>,
@@ -58,7 +57,7 @@ struct Arrival {
 impl Pipeline {
     /// Creates a client. `nodes` contains the address of each node and a connection to it. `number` differs between clients, so that they
     /// use different nodes while a shard's leader is unknown.
-    pub(crate) fn new(client: Client, nodes: Vec<(String, Channel)>, number: usize, window: usize) -> Pipeline {
+    pub(super) fn new(client: Client, nodes: Vec<(String, Connection)>, number: usize, window: usize) -> Pipeline {
         let lane_of_address = nodes.iter().map(|(address, _)| address.clone()).zip(0..).collect();
         // Accept values of any size, since the node already limits them.
         let stub = |channel| KeyValueClient::new(channel).max_decoding_message_size(usize::MAX);
