@@ -16,7 +16,7 @@ use cirrus_machine::threads;
 use cirrus_proto::internal::v1::{Caller, StoredAccess};
 use cirrus_proto::v1::{AuditEvent, ReadConsistency};
 use cirrus_proto::{Failure, Reason};
-use cirrus_replication::{MemoryView, NodeClock, Shard, StateView};
+use cirrus_replication::{NodeClock, Shard, StateView};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
@@ -163,10 +163,8 @@ impl Rights {
             );
             return Err(Failure::new(Reason::NoLeader, text));
         }
-        let in_memory = ShardHead::load(&MemoryView::new(shard.state()));
-        match in_memory {
-            Ok(head) if self.has(head.security_index) => {}
-            _ => Box::pin(self.catch_up(shard, deadline)).await?,
+        if !shard.head_in_memory().is_some_and(|head| self.has(head.security_index)) {
+            Box::pin(self.catch_up(shard, deadline)).await?;
         }
         self.keys().ring()?;
         Ok(self.policy())

@@ -1,19 +1,38 @@
-//! What a shard's leader does before it answers a read.
+//! What a replica does before it answers a read.
 
 use std::time::Duration;
 
+use cirrus_engine::ShardHead;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, SweepExpired};
+use cirrus_proto::internal::v1::{Command, LogId, SweepExpired};
 use cirrus_proto::{Failure, Reason};
 use openraft::async_runtime::watch::WatchReceiver as _;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Shard;
 use crate::read_index::no_quorum;
+use crate::state_view::MemoryView;
 
 const SPLIT_POLL: Duration = Duration::from_millis(2);
 
+/// The head that was last read, and the last entry that the state had applied before that.
+pub(super) type CachedHead = Mutex<Option<(Option<LogId>, ShardHead)>>;
+
 impl Shard {
+    /// Returns the state's head; `None` if reading it would need the disk, or fails. Loading the head takes as long as loading a value, so
+    /// it is cached until the state applies another entry.
+    pub fn head_in_memory(&self) -> Option<ShardHead> {
+        // The log id is read first, so that the head is at least as new.
+        let applied = self.state.applied_log_id();
+        let cached = self.head.lock().filter(|(read_after, _)| *read_after == applied);
+        cached.map(|(_, head)| head).or_else(|| {
+            let head = ShardHead::load(&MemoryView::new(&self.state)).ok()?;
+            *self.head.lock() = Some((applied, head));
+            Some(head)
+        })
+    }
+
     /// Returns once reads of [`Shard::view`] are linearizable.
     ///
     /// # Errors

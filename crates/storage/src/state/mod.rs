@@ -169,6 +169,11 @@ impl ShardState {
         self.live().applied.read().clone()
     }
 
+    /// Returns the log id of [`Self::applied`], without copying the membership.
+    pub fn applied_log_id(&self) -> Option<LogId> {
+        self.live.read().applied.read().log_id
+    }
+
     /// Applies a batch atomically, together with its applied id and membership. Normally this only writes to memory. If the buffer has
     /// reached twice its intended size, because nobody called [`Self::write_back`] in time, it is written back first.
     ///

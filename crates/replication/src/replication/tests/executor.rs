@@ -131,6 +131,7 @@ async fn what_a_shard_requires_of_the_catalog_is_kept_without_other_effects() {
         shard.execute(pb::Command::own(kind), soon()).await.unwrap();
         let kept = ShardHead::load(&shard.view()).unwrap();
         assert_eq!(kept.catalog_index, expected, "a later leader must know it");
+        assert_eq!(shard.head_in_memory(), Some(kept), "a read must not get the head from before the command");
     }
 }
 
