@@ -92,6 +92,18 @@ impl AsyncWrite for Socket {
         }
     }
 
+    /// TLS sends several records with one call to this method.
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match &mut *self {
+            Socket::Tcp(stream) => Pin::new(stream).poll_write_vectored(context, parts),
+            Socket::Other(stream) => Pin::new(stream).poll_write_vectored(context, parts),
+        }
+    }
+
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut *self {
             Socket::Tcp(stream) => Pin::new(stream).poll_flush(context),

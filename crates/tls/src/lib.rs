@@ -22,7 +22,6 @@ pub use authority::{Authority, NewKey, Order};
 pub use certificate::{Certificate, Holder};
 pub use files::Files;
 pub use tls::{Certified, Listener, Tls};
-pub use tokio_rustls::server::TlsStream as ServerStream;
 
 /// Makes `ring` the crypto provider for libraries that use the process's default.
 pub fn install_provider() {

@@ -15,13 +15,17 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader};
+use tokio_rustls::server::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::certificate::certificates;
 use crate::files::Contents;
 use crate::verifier::{NodeVerifier, provider};
-use crate::{Certificate, Files, ServerStream, invalid};
+use crate::{Certificate, Files, invalid};
+
+/// Size of the buffer below TLS. Without it, rustls makes a system call for every 4 KiB that it reads.
+const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// The protocol of a node's port.
 #[derive(Clone, Copy, Debug)]
@@ -124,10 +128,10 @@ impl Tls {
         &self,
         listener: Listener,
         stream: S,
-    ) -> io::Result<(ServerStream<S>, Option<Certified>)> {
+    ) -> io::Result<(TlsStream<BufReader<S>>, Option<Certified>)> {
         let (verified_at, loaded) = (AtomicU64::new(self.loads.load(Ordering::Acquire)), self.loaded());
         let servers = loaded.servers.as_ref().ok_or_else(|| invalid("a server needs a certificate"))?;
-        let stream = servers[listener as usize].accept(stream).await?;
+        let stream = servers[listener as usize].accept(BufReader::with_capacity(READ_BUFFER_BYTES, stream)).await?;
         let Some(chain @ [own, ..]) = stream.get_ref().1.peer_certificates() else { return Ok((stream, None)) };
         let certified = Certified {
             certificate: Certificate::from_der(own)?,
@@ -237,7 +241,7 @@ impl Loaded {
     async fn connect(&self, address: &str, node_id: Option<u64>) -> io::Result<Box<dyn Stream>> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
         let name = ServerName::try_from(host.to_owned()).map_err(invalid)?;
-        let socket = Connector::default().connect(address).await?;
+        let socket = BufReader::with_capacity(READ_BUFFER_BYTES, Connector::default().connect(address).await?);
         let stream = self.client.connect(name, socket).await.map_err(|error| {
             match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
                 Some(rustls::Error::InvalidMessage(_)) | None => {
