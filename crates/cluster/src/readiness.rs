@@ -44,7 +44,6 @@ impl ClusterNode {
         let is_led = |shard: &Shard| shard.leader().borrow().leader.is_some();
         let leaderless: Vec<u64> =
             shards.iter().filter(|(_, shard)| !is_led(shard)).map(|(shard_id, _)| u64::from(*shard_id)).collect();
-        let members = self.members();
         if leaderless.is_empty() {
             if !self.is_registered() {
                 return Some("not in the cluster's catalog yet".to_owned());
@@ -56,24 +55,18 @@ impl ClusterNode {
             return lost
                 .or_else(|| match is_laid_out {
                     true => self.missing_voter(&layout, &shards),
-                    false => self.still_filling(&shards, members.len()),
+                    false => self.still_filling(&shards, self.members().len()),
                 })
-                .or_else(|| self.unread_catalog())
+                // Until then, the node would refuse backups, restores and changes of roles.
+                .or_else(|| (!self.follows_catalog()).then(|| "has not put the catalog into force yet".to_owned()))
                 .or_else(|| self.security_not_ready());
         }
         if let Some((node_id, refusal)) = self.replication.refusals().into_iter().next() {
             return Some(format!("node {node_id} refuses this one: {refusal}"));
         }
         let is_reached = |id: &u64| *id == self.config.node_id || self.replication.is_connected(*id);
-        let unreached: Vec<u64> = members.into_keys().filter(|id| !is_reached(id)).collect();
+        let unreached: Vec<u64> = self.members().into_keys().filter(|id| !is_reached(id)).collect();
         Some(describe(&leaderless, shards.len(), &unreached))
-    }
-
-    /// The layout's task notes the members after it has stored the feature level. Before that, the node would refuse backups, restores
-    /// and changes of roles.
-    fn unread_catalog(&self) -> Option<String> {
-        let has_read = self.security.member_ids.read().contains(&self.config.node_id);
-        (!has_read).then(|| "has not put the catalog into force yet".to_owned())
     }
 
     /// Whether a shard is short of a voter unless this node votes in it. A replica that moves here from another node does not count, so

@@ -8,6 +8,7 @@
 //! | `excerpt`, `past` | rebuild a key, a database or some users at a past moment |
 //! | `wanted`, `users` | return users to such a moment |
 //! | `restore_plan`, `restore`, `loader` | fill an empty cluster from an archive |
+//! | `erasures` | finds the erasures that such a restore must repeat |
 
 mod changes;
 mod erasures;

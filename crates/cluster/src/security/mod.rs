@@ -19,7 +19,7 @@ mod key_ring;
 mod records;
 mod usage;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::NodeSecurity;
 use cirrus_tls::Tls;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub use self::cluster_keys::ClusterKeys;
@@ -64,8 +64,6 @@ pub struct SecurityConfig {
 /// What the node's tasks have found.
 #[derive(Default)]
 pub(crate) struct SecurityState {
-    /// The ids of the nodes in this node's replica of the catalog.
-    pub(crate) member_ids: RwLock<BTreeSet<u64>>,
     /// The fields about the key ring on the disk.
     stored_ring: Mutex<NodeSecurity>,
     /// Whether the node has opened its key ring's file, or has found that there is none.
@@ -143,11 +141,11 @@ impl ClusterNode {
     /// and must accept them to catch up.
     pub fn is_member(&self, node_id: u64) -> bool {
         let is_led = |catalog: Arc<cirrus_replication::Shard>| catalog.leader().borrow().leader.is_some();
-        let ids = self.security.member_ids.read();
-        (ids.contains(&node_id)
-            || !ids.contains(&self.config.node_id)
-            || !self.replication.shard(CATALOG_SHARD).is_some_and(is_led))
-            && !self.was_removed(node_id)
+        let may_be_listed = {
+            let ids = &self.layout.read().member_ids;
+            ids.contains(&node_id) || !ids.contains(&self.config.node_id)
+        };
+        (may_be_listed || !self.replication.shard(CATALOG_SHARD).is_some_and(is_led)) && !self.was_removed(node_id)
     }
 
     /// Whether a node was removed from the cluster.

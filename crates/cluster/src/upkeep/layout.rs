@@ -1,5 +1,6 @@
 //! Follows the layout, the rights and the feature level in this node's replica of the catalog, and puts them into force.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -25,6 +26,8 @@ pub(crate) struct KnownLayout {
     pub(crate) layout: Arc<StoredLayout>,
     /// The last entry that the catalog had applied then.
     pub(crate) read_at: u64,
+    /// The ids of the nodes that the catalog listed then.
+    pub(crate) member_ids: BTreeSet<u64>,
     /// The schedules that splits must take into account.
     pub(crate) schedules: Arc<[SpreadSchedule]>,
 }
@@ -33,6 +36,11 @@ impl ClusterNode {
     /// Returns the newest layout that this node knows. It is empty at the first feature level.
     pub fn layout(&self) -> Arc<StoredLayout> {
         self.layout.read().layout.clone()
+    }
+
+    /// Whether the node has put a catalog into force that lists it: its feature level, its rights and its layout.
+    pub(crate) fn follows_catalog(&self) -> bool {
+        self.layout.read().member_ids.contains(&self.config.node_id)
     }
 }
 
@@ -80,12 +88,11 @@ pub(crate) async fn learn(node: &ClusterNode) -> Result<(), Failure> {
     let mut known = node.layout.write();
     // A replica of the catalog that is filled again passes through earlier layouts.
     if read_at > known.read_at {
-        *node.security.member_ids.write() = member_ids;
         node.restore_token.store(layout.restore_token(), Ordering::Relaxed);
         node.limits.set(layout.limits(node.config.limits));
         node.replication.set_transfer_rate(layout.setting(&TRANSFER_MIB_PER_SECOND) << 20);
         layout.removed_node_ids.iter().for_each(|node_id| node.replication.exclude_node(*node_id));
-        *known = KnownLayout { layout: Arc::new(layout), read_at, schedules };
+        *known = KnownLayout { layout: Arc::new(layout), read_at, member_ids, schedules };
     }
     Ok(())
 }
