@@ -9,7 +9,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
 use crate::cluster::cirrus_binary;
-use crate::wait::PATIENCE;
+use crate::wait::{PATIENCE, eventually};
 
 /// The output and exit code of a `cirrus` run.
 #[derive(Debug)]
@@ -56,7 +56,8 @@ impl CommandLine {
         let run = self.run(arguments).await?;
         assert_eq!(run.code, 0, "cirrus {arguments:?}: {run:?}");
         // On a busy machine, a change of the cluster takes long enough to report its progress.
-        let complaint = run.errors.lines().find(|line| !line.contains(" to go, about "));
+        let is_progress = |line: &str| arguments.contains(&"cluster") && line.contains(" to go, about ");
+        let complaint = run.errors.lines().find(|line| !is_progress(line));
         assert_eq!(complaint, None, "cirrus {arguments:?} succeeds and complains: {}", run.errors);
         Ok(run.output)
     }
@@ -77,6 +78,21 @@ impl CommandLine {
     pub async fn json(&self, arguments: &[&str]) -> Result<Value> {
         let output = self.succeeds(&[arguments, &["-o", "json"]].concat()).await?;
         serde_json::from_str(&output).with_context(|| format!("cirrus {arguments:?} -o json prints {output}"))
+    }
+
+    /// Waits until all nodes have the current key ring, and returns the sorted ids of their cluster keys.
+    pub async fn current_keys(&self) -> Result<Vec<String>> {
+        eventually("all key rings are current", async || {
+            let run = self.run(&["key", "status", "-o", "json"]).await?;
+            ensure!(run.code == 0, "{run:?}");
+            let status: Value = serde_json::from_str(&run.output)?;
+            let nodes = status["nodes"].as_array().context("no nodes")?;
+            let mut ids: Vec<_> =
+                nodes.iter().filter_map(|node| node["cluster_key_id"].as_str()).map(str::to_owned).collect();
+            ids.sort();
+            Ok(ids)
+        })
+        .await
     }
 
     /// Returns the error of a failing run with `-o json`.

@@ -45,15 +45,6 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-async fn wait_for_key_rings(cluster: &TestCluster) -> Result<()> {
-    eventually("all nodes have destroyed their old keys", async || {
-        let status = cluster.command_line().run(&["key", "status"]).await?;
-        ensure!(status.code == 0, "{status:?}");
-        Ok(())
-    })
-    .await
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
     let options = |nodes, encrypted| ClusterOptions { nodes, shards: 2, encrypted, ..Default::default() };
@@ -66,7 +57,7 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
     let (url, cirrus) = (fill(&cluster).await?, cluster.command_line());
     let (before, before_ms) = (cluster.contents().await?, moment().await?.to_string());
     assert_eq!(cirrus.succeeds(&["get", "{ada}.value", "--at", &before_ms]).await?.trim(), marker("ada"));
-    wait_for_key_rings(&cluster).await?;
+    cirrus.current_keys().await?;
     let old_ring = std::fs::read(cluster.data_directory(1)?.join("KEYRING"))?;
     let old_keys = cluster.directory()?.join("old-keys");
     copy(&cluster.key_directory(1)?, &old_keys)?;
@@ -79,7 +70,7 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
         "{erased:?}"
     );
     cluster.restart(3).await?;
-    wait_for_key_rings(&cluster).await?;
+    cirrus.current_keys().await?;
     cluster.wait_spread().await?;
     let others: Vec<_> = before.iter().filter(|line| !line.contains("ada")).cloned().collect();
     assert_eq!((before.len() - others.len(), cluster.contents().await?), (2, others.clone()));

@@ -1,16 +1,15 @@
 //! A kill, a full disk, a lost disk or a wrong clock neither loses a key or a certificate, nor keeps one that should be gone.
 
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use cirrus_proto::v1::ForgetClusterKeyRequest;
 use cirrus_tests::backups::files_below;
 use cirrus_tests::cluster::{ClusterOptions, Fault, TestCluster};
 use cirrus_tests::command_line::CommandLine;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
-use serde_json::Value;
 
 /// Plays a key management service that all nodes share.
 const KEY_SERVICE: &str = r#"#!/bin/sh
@@ -24,39 +23,51 @@ case $1 in
 esac
 "#;
 
-/// Waits until all nodes have the current key ring, and returns the sorted ids of their cluster keys.
-async fn current_keys(cirrus: &CommandLine) -> Result<Vec<String>> {
-    eventually("all key rings are current", async || {
-        let run = cirrus.run(&["key", "status", "-o", "json"]).await?;
-        ensure!(run.code == 0, "{run:?}");
-        let status: Value = serde_json::from_str(&run.output)?;
-        let nodes = status["nodes"].as_array().context("no nodes")?;
-        let mut ids: Vec<_> =
-            nodes.iter().filter_map(|node| node["cluster_key_id"].as_str()).map(str::to_owned).collect();
-        ids.sort();
-        Ok(ids)
-    })
-    .await
+fn keys_in(directory: &Path) -> Result<Vec<String>> {
+    let name = |file: &PathBuf| Some(file.file_name()?.to_str()?.trim_end_matches(".key").to_owned());
+    Ok(files_below(directory)?.iter().filter_map(name).collect())
 }
 
-fn keys_in(directory: &Path) -> Result<Vec<String>> {
-    let name = |file: &std::path::PathBuf| Some(file.file_name()?.to_str()?.trim_end_matches(".key").to_owned());
-    Ok(files_below(directory)?.iter().filter_map(name).collect())
+/// Creates a key service in a directory. Returns the options of a cluster that uses it, and the directory with its keys.
+fn with_key_service(directory: &Path) -> Result<(ClusterOptions, PathBuf)> {
+    let (program, service) = (directory.join("keys"), directory.join("service"));
+    std::fs::create_dir(&service)?;
+    std::fs::write(&program, KEY_SERVICE)?;
+    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o700))?;
+    let config = format!("[encryption]\nkey_command = {program:?}\n");
+    Ok((ClusterOptions { shards: 1, config, faults: true, encrypted: false, ..Default::default() }, service))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_erasure_destroys_the_key_of_a_removed_node() -> TestResult {
+    let directory = tempfile::tempdir()?;
+    let (options, service) = with_key_service(directory.path())?;
+    let mut cluster = TestCluster::start(ClusterOptions { nodes: 4, ..options }).await?;
+    let cirrus = cluster.command_line();
+    cirrus.succeeds(&["put", "{bob}.value", "kept"]).await?;
+    assert_eq!(cirrus.current_keys().await?.len(), 4);
+    eventually("node 4 is removed", async || {
+        let run = cirrus.run(&["cluster", "remove", "4"]).await?;
+        ensure!(run.code == 0, "{run:?}");
+        Ok(())
+    })
+    .await?;
+    cluster.discard(4).await?;
+    cirrus.run(&["erase-user", "ada", "--yes"]).await?;
+    let current = cirrus.current_keys().await?;
+    assert_eq!((current.len(), keys_in(&service)?), (3, current));
+    assert_eq!(cirrus.succeeds(&["get", "{bob}.value"]).await?.trim(), "kept");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_service_keeps_only_the_current_keys() -> TestResult {
     let directory = tempfile::tempdir()?;
-    let (program, service) = (directory.path().join("keys"), directory.path().join("service"));
-    std::fs::create_dir(&service)?;
-    std::fs::write(&program, KEY_SERVICE)?;
-    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o700))?;
-    let config = format!("[encryption]\nkey_command = {program:?}\n");
-    let options = ClusterOptions { shards: 1, config, faults: true, encrypted: false, ..Default::default() };
+    let (options, service) = with_key_service(directory.path())?;
     let mut cluster = TestCluster::start(options).await?;
     let cirrus = cluster.command_line();
     cirrus.succeeds(&["put", "{bob}.value", "kept"]).await?;
-    let first = current_keys(&cirrus).await?;
+    let first = cirrus.current_keys().await?;
 
     // The keys of a lost file and of a lost disk stay as long as a copy of the key ring may need them.
     cluster.kill9(1).await?;
@@ -65,10 +76,10 @@ async fn a_key_service_keeps_only_the_current_keys() -> TestResult {
     cluster.kill9(2).await?;
     cluster.wipe(2)?;
     cluster.restart(2).await?;
-    current_keys(&cirrus).await?;
+    cirrus.current_keys().await?;
     assert!(first.iter().all(|id| service.join(format!("{id}.key")).exists()));
     cirrus.run(&["erase-user", "ada", "--yes"]).await?;
-    assert_eq!(current_keys(&cirrus).await?, keys_in(&service)?, "an old key is left");
+    assert_eq!(cirrus.current_keys().await?, keys_in(&service)?, "an old key is left");
 
     // A node that cannot store its key ring says so, and has its old key and one new key meanwhile.
     cluster.set_fault(3, Fault::SmallFilesFail, true)?;
@@ -83,7 +94,7 @@ async fn a_key_service_keeps_only_the_current_keys() -> TestResult {
     })
     .await?;
     cluster.set_fault(3, Fault::SmallFilesFail, false)?;
-    assert_eq!(current_keys(&cirrus).await?, keys_in(&service)?);
+    assert_eq!(cirrus.current_keys().await?, keys_in(&service)?);
     assert_eq!(cirrus.succeeds(&["get", "{bob}.value"]).await?.trim(), "kept");
     Ok(())
 }
@@ -92,7 +103,7 @@ async fn a_key_service_keeps_only_the_current_keys() -> TestResult {
 async fn an_erasure_names_the_key_of_a_lost_machine() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions { shards: 1, encrypted: true, ..Default::default() }).await?;
     let (cirrus, keys) = (cluster.command_line(), cluster.key_directory(2)?);
-    current_keys(&cirrus).await?;
+    cirrus.current_keys().await?;
     cluster.kill9(2).await?;
     let lost = keys_in(&keys)?.concat();
     cluster.wipe(2)?;
@@ -106,7 +117,7 @@ async fn an_erasure_names_the_key_of_a_lost_machine() -> TestResult {
         Ok(())
     })
     .await?;
-    let in_use = current_keys(&cirrus).await?.remove(0);
+    let in_use = cirrus.current_keys().await?.remove(0);
     assert!(cirrus.fails(&["key", "forget", "mistyped"]).await?.contains("is not abandoned"));
     let refused =
         cluster.client(true).await?.forget_cluster_key(ForgetClusterKeyRequest { cluster_key_id: in_use }).await;
@@ -130,7 +141,7 @@ async fn a_kill_while_a_file_is_replaced_loses_nothing() -> TestResult {
         ("node-1/tls.crt", &["cert", "rotate"]),
     ];
     for (file, command) in steps {
-        let before = current_keys(&cirrus).await?;
+        let before = cirrus.current_keys().await?;
         cluster.kill_at(file)?;
         tokio::select! {
             killed = cluster.killed() => drop(killed?),
@@ -138,7 +149,7 @@ async fn a_kill_while_a_file_is_replaced_loses_nothing() -> TestResult {
         }
         cluster.restart(1).await?;
         if command[0] != "cert" {
-            current_keys(&cirrus).await?;
+            cirrus.current_keys().await?;
             assert!(!keys_in(&cluster.key_directory(1)?)?.contains(&before[0]), "after a kill at {file}");
         }
         assert_eq!(

@@ -1,6 +1,5 @@
 #![allow(clippy::unwrap_used)]
 use std::fs;
-use std::io::Cursor;
 
 use super::*;
 
@@ -76,10 +75,7 @@ fn a_tree_has_its_records_in_pages() {
 /// Whatever bytes a file contains, reading it ends soon and without a panic.
 #[test]
 fn damaged_files_end_with_a_problem_or_their_records() {
-    let read = |contents: &[u8]| {
-        let blocks = Blocks::new(Box::new(Cursor::new(contents.to_vec())), contents.len() as u64);
-        read_all(blocks.map(|blocks| TokyoCabinet::new(String::new(), blocks)))
-    };
+    let read = |contents: &[u8]| read_all(TokyoCabinet::in_memory(contents.to_vec()));
     for name in ["hash.tch", "big-endian.tch", "deflate-large.tch", "tree.tcb"] {
         let sound = fs::read(Path::new(FILES).join(name)).unwrap();
         for length in 0..sound.len() {
