@@ -57,8 +57,8 @@ impl ClusterNode {
                     true => self.missing_voter(&layout, &shards),
                     false => self.still_filling(&shards, self.members().len()),
                 })
-                // Until then, the node would refuse backups, restores and changes of roles.
-                .or_else(|| (!self.follows_catalog()).then(|| "has not put the catalog into force yet".to_owned()))
+                // Without the catalog in force, the node would refuse backups, restores and changes of roles.
+                .or_else(|| (!self.has_read_catalog()).then(|| "has not put the catalog into force yet".to_owned()))
                 .or_else(|| self.security_not_ready());
         }
         if let Some((node_id, refusal)) = self.replication.refusals().into_iter().next() {

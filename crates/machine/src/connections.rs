@@ -92,7 +92,8 @@ impl AsyncWrite for Socket {
         }
     }
 
-    /// TLS sends several records with one call to this method.
+    /// rustls calls this to send several records at once. `is_write_vectored` stays false, since h2 would otherwise write each large
+    /// payload separately.
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -241,7 +241,7 @@ impl ClusterNode {
         metrics::gauge!("cirrus_certificate_expiry_timestamp_seconds").set((own.expires_at_ms / 1000) as f64);
         let (settings, rights, deadline) =
             (&self.config.security, self.evaluators.rights(), Instant::now() + UPKEEP_BOUND);
-        if !self.follows_catalog() || rights.keys().ring().is_err() || self.check_has_history().is_err() {
+        if !self.has_read_catalog() || rights.keys().ring().is_err() || self.check_has_history().is_err() {
             return reloaded.map(drop);
         }
         let authority = self.authority()?;

@@ -39,7 +39,7 @@ impl ClusterNode {
     }
 
     /// Whether the node has put a catalog into force that lists it: its feature level, its rights and its layout.
-    pub(crate) fn follows_catalog(&self) -> bool {
+    pub(crate) fn has_read_catalog(&self) -> bool {
         self.layout.read().member_ids.contains(&self.config.node_id)
     }
 }
@@ -70,14 +70,14 @@ pub(crate) async fn learn(node: &ClusterNode) -> Result<(), Failure> {
     if applied() <= node.layout.read().read_at {
         return Ok(());
     }
-    let (read_at, layout) = loop {
+    let (read_at, layout, member_ids) = loop {
         let (before, layout) = (applied(), catalog::layout(&catalog.view())?);
+        let member_ids = catalog::nodes(&catalog.view())?.into_keys().collect();
         if applied() == before {
-            break (before, layout);
+            break (before, layout, member_ids);
         }
     };
     node.evaluators.rights().refresh(0, Duration::ZERO)?;
-    let member_ids = catalog::nodes(&catalog.view())?.into_keys().collect();
     let level = catalog::cluster(&catalog.view())?.map_or(0, |cluster| cluster.feature_level);
     if level > node.replication.feature_level() {
         raise_feature_level(node, level).await?;

@@ -16,16 +16,16 @@ use crate::state_view::MemoryView;
 
 const SPLIT_POLL: Duration = Duration::from_millis(2);
 
-/// The head that was last read, and the last entry that the state had applied before that.
+/// The state's applied log id, and the head that was read right after it.
 pub(super) type CachedHead = Mutex<Option<(Option<LogId>, ShardHead)>>;
 
 impl Shard {
-    /// Returns the state's head; `None` if reading it would need the disk, or fails. Loading the head takes as long as loading a value, so
-    /// it is cached until the state applies another entry.
+    /// Returns the state's head; `None` if reading it would need the disk, or fails. The head is cached until the state applies another
+    /// entry, since each read would otherwise need a second lookup in RocksDB.
     pub fn head_in_memory(&self) -> Option<ShardHead> {
         // The log id is read first, so that the head is at least as new.
         let applied = self.state.applied_log_id();
-        let cached = self.head.lock().filter(|(read_after, _)| *read_after == applied);
+        let cached = self.head.lock().filter(|(log_id, _)| *log_id == applied);
         cached.map(|(_, head)| head).or_else(|| {
             let head = ShardHead::load(&MemoryView::new(&self.state)).ok()?;
             *self.head.lock() = Some((applied, head));
