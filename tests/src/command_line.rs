@@ -80,7 +80,7 @@ impl CommandLine {
         serde_json::from_str(&output).with_context(|| format!("cirrus {arguments:?} -o json prints {output}"))
     }
 
-    /// Waits until all nodes have the current key ring, and returns the sorted ids of their cluster keys.
+    /// Waits until all nodes have the current key ring and have destroyed their old keys. Returns the sorted ids of their cluster keys.
     pub async fn current_keys(&self) -> Result<Vec<String>> {
         eventually("all key rings are current", async || {
             let run = self.run(&["key", "status", "-o", "json"]).await?;

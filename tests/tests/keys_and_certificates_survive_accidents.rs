@@ -35,6 +35,7 @@ fn with_key_service(directory: &Path) -> Result<(ClusterOptions, PathBuf)> {
     std::fs::write(&program, KEY_SERVICE)?;
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o700))?;
     let config = format!("[encryption]\nkey_command = {program:?}\n");
+    // `encrypted` would give the nodes key directories instead.
     Ok((ClusterOptions { shards: 1, config, faults: true, encrypted: false, ..Default::default() }, service))
 }
 
@@ -53,9 +54,11 @@ async fn an_erasure_destroys_the_key_of_a_removed_node() -> TestResult {
     })
     .await?;
     cluster.discard(4).await?;
-    cirrus.run(&["erase-user", "ada", "--yes"]).await?;
+    cirrus.current_keys().await?;
+    assert_eq!(keys_in(&service)?.len(), 4, "a copy of the key ring may still need the removed node's key");
+    let erased = cirrus.run(&["erase-user", "ada", "--yes"]).await?;
     let current = cirrus.current_keys().await?;
-    assert_eq!((current.len(), keys_in(&service)?), (3, current));
+    assert_eq!((current.len(), keys_in(&service)?), (3, current), "{erased:?}");
     assert_eq!(cirrus.succeeds(&["get", "{bob}.value"]).await?.trim(), "kept");
     Ok(())
 }
