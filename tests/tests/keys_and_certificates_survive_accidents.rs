@@ -43,10 +43,15 @@ fn with_key_service(directory: &Path) -> Result<(ClusterOptions, PathBuf)> {
 async fn an_erasure_destroys_the_key_of_a_removed_node() -> TestResult {
     let directory = tempfile::tempdir()?;
     let (options, service) = with_key_service(directory.path())?;
-    let mut cluster = TestCluster::start(ClusterOptions { nodes: 4, ..options }).await?;
+    let mut cluster = TestCluster::start(options).await?;
+    cluster.add_node(4, &[]).await?;
     let cirrus = cluster.command_line();
     cirrus.succeeds(&["put", "{bob}.value", "kept"]).await?;
-    assert_eq!(cirrus.current_keys().await?.len(), 4);
+    eventually("all four nodes have a key", async || {
+        ensure!(cirrus.current_keys().await?.len() == 4);
+        Ok(())
+    })
+    .await?;
     eventually("node 4 is removed", async || {
         let run = cirrus.run(&["cluster", "remove", "4"]).await?;
         ensure!(run.code == 0, "{run:?}");
