@@ -65,9 +65,6 @@ impl TestCluster {
 
     /// Returns the lines of an export in an order that does not depend on the shards, without its first line.
     pub async fn contents(&self) -> Result<Vec<String>> {
-        let mut lines: Vec<String> =
-            self.command_line().succeeds(&["export"]).await?.lines().skip(1).map(str::to_owned).collect();
-        lines.sort();
-        Ok(lines)
+        self.command_line().contents().await
     }
 }

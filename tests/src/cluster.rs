@@ -34,7 +34,7 @@ const STOPPED_WITHIN: Duration = Duration::from_secs(60);
 /// Timeout of requests by the clients that [`TestCluster::node`] returns.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Ports for the nodes. They are below the range that Linux uses for outgoing connections.
-const PORTS: std::ops::Range<u16> = 15_000..32_000;
+pub(crate) const PORTS: std::ops::Range<u16> = 15_000..32_000;
 
 /// Options of a test cluster.
 #[derive(Clone, Debug)]
@@ -446,17 +446,18 @@ impl Drop for TestCluster {
     }
 }
 
-/// Returns two addresses on free TCP ports. The UDP sockets reserve these ports: other tests skip a port that they cannot bind for UDP. The
-/// nodes themselves do not use UDP.
+/// Reserves a TCP port, if it is free. The UDP socket is the reservation: other tests skip a port that they cannot bind for UDP. The nodes
+/// themselves do not use UDP.
+pub(crate) fn reserve_port(port: u16) -> Option<UdpSocket> {
+    let address = (Ipv4Addr::LOCALHOST, port);
+    UdpSocket::bind(address).ok().filter(|_| TcpListener::bind(address).is_ok())
+}
+
+/// Returns two addresses on free TCP ports, and the sockets that reserve them.
 fn reserve_ports() -> Result<([SocketAddr; 2], Vec<UdpSocket>)> {
     let mut reserved = Vec::new();
     for _ in 0..10_000 {
-        let address = (Ipv4Addr::LOCALHOST, rand::rng().random_range(PORTS));
-        if let Ok(socket) = UdpSocket::bind(address)
-            && TcpListener::bind(address).is_ok()
-        {
-            reserved.push(socket);
-        }
+        reserved.extend(reserve_port(rand::rng().random_range(PORTS)));
         if let [first, second] = &reserved[..] {
             return Ok(([first.local_addr()?, second.local_addr()?], reserved));
         }

@@ -80,6 +80,13 @@ impl CommandLine {
         serde_json::from_str(&output).with_context(|| format!("cirrus {arguments:?} -o json prints {output}"))
     }
 
+    /// Returns the sorted lines of `cirrus export`, without its header.
+    pub async fn contents(&self) -> Result<Vec<String>> {
+        let mut lines: Vec<String> = self.succeeds(&["export"]).await?.lines().skip(1).map(str::to_owned).collect();
+        lines.sort();
+        Ok(lines)
+    }
+
     /// Waits until all nodes have the current key ring and have destroyed their old keys. Returns the sorted ids of their cluster keys.
     pub async fn current_keys(&self) -> Result<Vec<String>> {
         eventually("all key rings are current", async || {

@@ -3,6 +3,7 @@
 //! Each file under `tests/` tests one promise of the system, and is named after it. This library contains what these tests share:
 //! - [`cluster`] starts clusters of `cirrus serve` processes, and kills, pauses and restarts these nodes;
 //! - [`loose_node`] runs a single node that belongs to no such cluster, with any command line;
+//! - [`secure_setup`] starts secure clusters with the commands from the documentation;
 //! - [`wait`] waits until a condition holds, for example until a shard has a leader;
 //! - [`shards`] and [`http`] read the nodes' status and metrics, and [`replicas`] compares their data;
 //! - [`network`] relays the traffic between the nodes, and cuts links in one direction or both;
@@ -36,6 +37,7 @@ pub mod pages;
 pub mod placement;
 pub mod python;
 pub mod replicas;
+pub mod secure_setup;
 pub mod shards;
 pub mod sql;
 pub mod sql_logic;

@@ -52,6 +52,11 @@ impl LooseNode {
         Ok(self.process.wait()?)
     }
 
+    /// Returns the path of the node's log.
+    pub fn log_path(&self) -> &Path {
+        &self.log
+    }
+
     /// Returns everything that the node has logged so far.
     pub fn log(&self) -> Result<String> {
         Ok(std::fs::read_to_string(&self.log)?)

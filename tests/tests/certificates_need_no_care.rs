@@ -10,10 +10,9 @@ use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
 use cirrus_tests::command_line::CommandLine;
 use cirrus_tests::loose_node::LooseNode;
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::secure_setup::SecureSetup;
 use cirrus_tests::steady_load::SteadyLoad;
 use cirrus_tests::wait::eventually;
-
-const ANY_PORTS: [&str; 4] = ["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"];
 
 /// Waits until every node has a certificate that expires after this time.
 async fn renewed_beyond(cirrus: &CommandLine, at_ms: u64) -> Result<()> {
@@ -68,51 +67,20 @@ async fn renewal_and_rotation_fail_no_request() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_invitation_admits_one_node() -> TestResult {
-    let directory = tempfile::tempdir()?;
-    let path = |name: &str| directory.path().join(name).display().to_string();
-    CommandLine::at("127.0.0.1:1").succeeds(&["cert", "init", &path("certs")]).await?;
-    let start = |name: &str, node_id: &str, more: &[&str]| {
-        LooseNode::start(
-            directory.path(),
-            name,
-            &[&["--node-id", node_id, "--data-dir", &path(name)], &ANY_PORTS[..], more].concat(),
-        )
-    };
-    let first = start("first", "1", &["--tls-dir", &path("certs/node-1"), "--expect", "1", "--shards", "2"])?;
-    let join = first.addresses().await?.0.to_string();
-    let environment = vec![("CIRRUS_CREDENTIALS".to_owned(), path("certs/admin"))];
-    let cirrus = CommandLine { endpoints: join.clone(), environment };
-    let invite = async |flags: &[&str]| {
-        anyhow::Ok(cirrus.succeeds(&[&["node", "invite"], flags].concat()).await?.trim().to_owned())
-    };
-    let (second, third) = (invite(&["--id", "2"]).await?, invite(&["--id", "3"]).await?);
-    let others = [
-        start("second", "2", &["--join", &join, "--invitation", &second])?,
-        start("third", "3", &["--join", &join, "--invitation", &third])?,
-    ];
-    eventually("all three nodes vote", async || {
-        let status: serde_json::Value = serde_json::from_str(&cirrus.run(&["status", "-o", "json"]).await?.output)?;
-        let shards = status["shards"].as_array().context("no shards")?;
-        ensure!(
-            shards.iter().all(|shard| shard["voters"].as_array().is_some_and(|voters| voters.len() == 3)),
-            "{status}"
-        );
-        Ok(())
-    })
-    .await?;
-    cirrus.succeeds(&["put", "key", "value"]).await?;
-    assert_eq!(CommandLine::at(&join).reason(&["get", "key"]).await?, "UNAUTHENTICATED");
+    let setup = SecureSetup::by_invitations().await?;
+    setup.command_line().succeeds(&["put", "key", "value"]).await?;
+    assert_eq!(CommandLine::at(&setup.nodes[0].address).reason(&["get", "key"]).await?, "UNAUTHENTICATED");
 
-    start("again", "2", &["--join", &join, "--invitation", &second])?
-        .until_it_logs("cirrus node invite --id 2")
-        .await?;
-    let late = invite(&["--id", "4", "--ttl", "1ms"]).await?;
-    start("late", "4", &["--join", &join, "--invitation", &late])?.until_it_logs("cirrus node invite --id 4").await?;
-    for (node, secret) in others.iter().zip([&second, &third]) {
-        assert!(!node.log()?.contains(secret.as_str()) && !first.log()?.contains(secret.as_str()));
+    let used: Vec<&str> = setup.nodes.iter().filter_map(|node| node.invitation.as_deref()).collect();
+    setup.join("again", 2, used[0])?.until_it_logs("cirrus node invite --id 2").await?;
+    let late = setup.invite(4, &["--ttl", "1ms"]).await?;
+    setup.join("late", 4, &late)?.until_it_logs("cirrus node invite --id 4").await?;
+    for node in &setup.nodes {
+        let log = std::fs::read_to_string(&node.log)?;
+        assert!(!used.iter().any(|secret| log.contains(secret)));
     }
-    for (name, mode) in [("first", 0o700), ("second/tls/tls.key", 0o600), ("certs/admin/tls.key", 0o600)] {
-        assert_eq!(std::fs::metadata(path(name))?.permissions().mode() & 0o777, mode, "{name}");
+    for (name, mode) in [("node-1", 0o700), ("node-2/tls/tls.key", 0o600), ("certs/admin/tls.key", 0o600)] {
+        assert_eq!(std::fs::metadata(setup.path(name))?.permissions().mode() & 0o777, mode, "{name}");
     }
     Ok(())
 }

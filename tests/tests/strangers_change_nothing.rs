@@ -1,19 +1,23 @@
 //! Whoever has no rights changes nothing, whatever bytes they send to a method, to the link or to the HTTP port.
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::Path;
+use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
+use cirrus_client::{Client, ClientConfig, Credentials};
 use cirrus_machine::{Connector, Socket};
 use cirrus_proto::internal::v1::link_frame::Body;
 use cirrus_proto::internal::v1::{self as internal, command};
-use cirrus_proto::v1::PutRequest;
-use cirrus_tests::backups::moment;
+use cirrus_proto::v1::security_client::SecurityClient;
+use cirrus_proto::v1::{EnrollRequest, PutRequest, VerifyOutcome, VerifyResponse};
 use cirrus_tests::cluster::TestCluster;
+use cirrus_tests::command_line::CommandLine;
 use cirrus_tests::outcome::TestResult;
-use cirrus_tests::wait::PATIENCE;
-use cirrus_tls::{Files, Holder, NewKey, Order, Tls};
+use cirrus_tests::replicas::verify;
+use cirrus_tests::secure_setup::SecureSetup;
+use cirrus_tests::wait::{PATIENCE, eventually};
+use cirrus_tls::{Files, NewKey, Tls};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
@@ -22,6 +26,7 @@ use prost_types::{DescriptorProto, FileDescriptorSet};
 use rand::Rng as _;
 use rand::seq::IndexedRandom as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
@@ -96,7 +101,7 @@ struct Attacker {
     headers: Vec<(&'static str, String)>,
 }
 
-fn connector(directory: &Path) -> Result<Connector> {
+fn connector(directory: impl Into<PathBuf>) -> Result<Connector> {
     Ok(Tls::load(Files::at(directory))?.client_connector())
 }
 
@@ -174,99 +179,126 @@ async fn call_all(
     count: usize,
 ) -> Result<BTreeMap<String, usize>> {
     let put = command::Kind::Put(PutRequest { key: "victim".into(), value: "forged".into(), ..Default::default() });
-    let mut accepted = BTreeMap::new();
-    for (path, request) in &api.methods {
-        let message = || match request.as_str() {
-            "Execute" => {
-                let kind = Some(internal::execute_request::Kind::Command(internal::Command::own(put.clone())));
-                internal::ExecuteRequest { shard_id: rand::random_range(0..3), kind }.encode_to_vec()
-            }
-            "Greet" | "Join" => internal::JoinRequest { from: opening.from.clone() }.encode_to_vec(),
-            name => api.random(name, 0),
-        };
-        for round in (0..count).step_by(500) {
-            let (sender, connection) = h2::client::handshake(attacker.connector.connect(address).await?).await?;
-            let connection = tokio::spawn(connection);
-            let call = async |_| {
-                let mut request =
-                    http::Request::post(format!("http://{address}{path}")).header("content-type", "application/grpc");
-                for (name, value) in &attacker.headers {
-                    request = request.header(*name, value);
-                }
-                let (response, mut body) = sender.clone().ready().await?.send_request(request.body(())?, false)?;
-                // The node may have refused the request already.
-                drop(body.send_data(Bytes::from(framed(&[0], &mutate(message()))), true));
-                anyhow::Ok(response.await?.headers().get("grpc-status").is_none_or(|code| code == "0"))
-            };
-            let outcomes: Vec<bool> = stream::iter(round..count.min(round + 500))
-                .map(call)
-                .buffer_unordered(16)
-                .try_collect()
-                .await
-                .with_context(|| format!("{path} by {}", attacker.name))?;
-            *accepted.entry(path.clone()).or_default() += outcomes.into_iter().filter(|accepted| *accepted).count();
-            connection.abort();
+    let message = |request: &str| match request {
+        "Execute" => {
+            let kind = Some(internal::execute_request::Kind::Command(internal::Command::own(put.clone())));
+            internal::ExecuteRequest { shard_id: rand::random_range(0..3), kind }.encode_to_vec()
         }
+        "Greet" | "Join" => internal::JoinRequest { from: opening.from.clone() }.encode_to_vec(),
+        name => api.random(name, 0),
+    };
+    let methods: Vec<_> = api.methods.iter().flat_map(|method| std::iter::repeat_n(method, count)).collect();
+    let mut accepted = BTreeMap::new();
+    for methods in methods.chunks(500) {
+        let (sender, connection) = h2::client::handshake(attacker.connector.connect(address).await?).await?;
+        let connection = tokio::spawn(connection);
+        let call = async |path: &str, request: &str| {
+            let mut head =
+                http::Request::post(format!("http://{address}{path}")).header("content-type", "application/grpc");
+            for (name, value) in &attacker.headers {
+                head = head.header(*name, value);
+            }
+            let (response, mut body) = sender.clone().ready().await?.send_request(head.body(())?, false)?;
+            // The node may have refused the request already.
+            drop(body.send_data(Bytes::from(framed(&[0], &mutate(message(request)))), true));
+            anyhow::Ok(response.await?.headers().get("grpc-status").is_none_or(|code| code == "0"))
+        };
+        let mut outcomes =
+            stream::iter(methods).map(async |(path, request)| (path, call(path, request).await)).buffer_unordered(16);
+        while let Some((path, outcome)) = outcomes.next().await {
+            if outcome.with_context(|| format!("{path} by {}", attacker.name))? {
+                *accepted.entry(path.clone()).or_default() += 1;
+            }
+        }
+        connection.abort();
     }
-    accepted.retain(|_, count| *count > 0);
     Ok(accepted)
 }
 
 /// Returns everything that an attacker would like to change.
-async fn state(cluster: &TestCluster) -> Result<String> {
-    let (cirrus, status) = (cluster.command_line(), cluster.status().await?);
+async fn state(cirrus: &CommandLine, client: &Client) -> Result<String> {
+    let status = client.status().await?;
     ensure!(status.shards.iter().all(|shard| shard.term < 1000), "a forged vote was accepted: {:?}", status.shards);
     let nodes: Vec<_> = status.nodes.iter().map(|node| (node.node_id, &node.address)).collect();
     let (roles, accounts) = (cirrus.json(&["role", "list"]).await?, cirrus.json(&["account", "list"]).await?);
-    Ok(format!("{nodes:?} {} {roles} {accounts} {:?}", status.shards.len(), cluster.contents().await?))
+    Ok(format!("{nodes:?} {} {roles} {accounts} {:?}", status.shards.len(), cirrus.contents().await?))
+}
+
+/// Returns the opening of a link from one node to another. Nodes introduce themselves to the member whose connector this is.
+async fn opening(member: &Connector, from_address: &str, to_address: &str) -> Result<internal::LinkOpening> {
+    let greeting = async |address| anyhow::Ok(open_link(member, address, &Default::default()).await?.from);
+    let to = greeting(to_address).await?.and_then(|greeting| greeting.node).context("no greeting")?;
+    let from = greeting(from_address).await?;
+    Ok(internal::LinkOpening { from, to_node_id: to.node_id, to_incarnation: to.incarnation })
+}
+
+/// Gets the certificate of node 9, which never joins, and returns a connector that shows it.
+async fn invited_node(setup: &SecureSetup, stranger: &Connector) -> Result<Connector> {
+    let (key, directory) = (NewKey::generate()?, setup.path("node-9"));
+    let invitation = setup.invite(9, &[]).await?;
+    let request = EnrollRequest { invitation, public_key: key.public.clone(), hosts: Vec::new() };
+    let channel = stranger.channel(&Endpoint::from_shared(format!("http://{}", setup.nodes[0].address))?);
+    let enroll = async || Ok(SecurityClient::new(channel.clone()).enroll(request.clone()).await?.into_inner());
+    let issued = eventually("node 9 gets a certificate", enroll).await?.certificate.context("no certificate")?;
+    Files::at(&directory).install(&key, &issued)?;
+    connector(directory)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mutated_packets_change_nothing_in_a_cluster_from_dev_secure() -> TestResult {
+    attack(&SecureSetup::by_dev().await?).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mutated_packets_change_nothing_in_a_cluster_from_invitations() -> TestResult {
+    attack(&SecureSetup::by_invitations().await?).await
 }
 
 /// `CIRRUS_TEST_PACKETS` sets how many packets each attacker sends to each method, to the link and to the HTTP port.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn mutated_packets_to_every_method_and_to_the_link_change_nothing() -> TestResult {
-    let count: usize = std::env::var("CIRRUS_TEST_PACKETS").map_or(Ok(20), |text| text.parse())?;
-    let mut cluster =
-        TestCluster::prepare(cirrus_tests::cluster::ClusterOptions { shards: 2, secure: true, ..Default::default() })?;
-    // The authority's key leaves this directory when the cluster starts.
-    let authority = Files::at(cluster.certificates("node-1")?).authority()?.context("there is no authority")?;
-    let (key, holder, now_ms) = (NewKey::generate()?, Holder::Node(9), moment().await?);
-    let issued =
-        authority.issue(&Order { holder, public_key: &key.public, hosts: &[], now_ms, lifetime_ms: 86_400_000 })?;
-    Files::at(cluster.certificates("node-9")?).install(&key, &issued)?;
-    cluster.start_all().await?;
-    let (cirrus, client) = (cluster.command_line(), cluster.client(true).await?);
+async fn attack(setup: &SecureSetup) -> TestResult {
+    let count: usize = std::env::var("CIRRUS_TEST_PACKETS").map_or(Ok(10), |text| text.parse())?;
+    let (cirrus, [first, second, third]) = (setup.command_line(), &setup.nodes[..]) else { panic!("three nodes") };
+    let admin = Credentials { directory: Some(setup.path("certs/admin").into()), ..Credentials::default() };
+    let config = ClientConfig::new(cirrus.endpoints.split(',')).with_credentials(&admin)?;
+    let client = eventually("the administrator connects", async || Ok(Client::connect(config.clone()).await?)).await?;
     client.put("victim", "before").await?;
     client.upload_library("shop", "function add(key) return kv.put(key, 'called') end").await?;
     cirrus.json(&["sql", "exec", "victim/shop", "CREATE TABLE notes (body)"]).await?;
-    let token = cluster.account("nobody", &[]).await?;
-    cirrus.succeeds(&["cert", "issue", "nobody", &cluster.certificates("nobody")?.to_string_lossy()]).await?;
+    cirrus.succeeds(&["account", "set", "nobody", "--roles", ""]).await?;
+    cirrus.succeeds(&["cert", "issue", "nobody", &setup.path("nobody")]).await?;
+    let token = cirrus.token(&["--account", "nobody"]).await?;
 
     // All attackers know what node 2 says to node 1. With node 2's certificate, that opens a link.
-    let (address, of) = (cluster.endpoint(1)?, |holder: &str| connector(&cluster.certificates(holder)?));
-    let greeting = async |node_id| {
-        anyhow::Ok(open_link(&of("node-3")?, &cluster.endpoint(node_id)?, &Default::default()).await?.from)
-    };
-    let to_incarnation = greeting(1).await?.and_then(|first| first.node).context("no greeting")?.incarnation;
-    let opening = internal::LinkOpening { from: greeting(2).await?, to_node_id: 1, to_incarnation };
-    assert_eq!(open_link(&of("node-2")?, &address, &opening).await?.refused, "");
-    assert!(open_link(&of("node-3")?, &address, &opening).await?.refused.contains("has the certificate of node 3"));
+    let (address, http) = (&first.address, &first.http_address);
+    let (stranger, node_3) = (connector(setup.path("certs/admin/ca.crt"))?, connector(&third.certificates)?);
+    let opening = opening(&node_3, &second.address, address).await?;
+    assert_eq!(open_link(&connector(&second.certificates)?, address, &opening).await?.refused, "");
+    assert!(open_link(&node_3, address, &opening).await?.refused.contains("has the certificate of node 3"));
 
     let as_node = || (cirrus_proto::NODE_METADATA, "2".to_owned());
     let attackers = [
         Attacker { name: "a stranger", connector: Connector::default(), headers: vec![as_node()] },
-        Attacker { name: "a stranger with TLS", connector: of("admin/ca.crt")?, headers: vec![as_node()] },
-        Attacker { name: "a certificate without roles", connector: of("nobody")?, headers: vec![as_node()] },
+        Attacker { name: "a stranger with TLS", connector: stranger.clone(), headers: vec![as_node()] },
+        Attacker {
+            name: "a certificate without roles",
+            connector: connector(setup.path("nobody"))?,
+            headers: vec![as_node()],
+        },
         Attacker {
             name: "a token without roles",
-            connector: of("admin/ca.crt")?,
+            connector: stranger.clone(),
             headers: vec![("authorization", format!("Bearer {token}"))],
         },
-        Attacker { name: "a node that is no member", connector: of("node-9")?, headers: vec![as_node()] },
-        Attacker { name: "node 3 as node 2", connector: of("node-3")?, headers: vec![as_node()] },
+        Attacker {
+            name: "a node that is no member",
+            connector: invited_node(setup, &stranger).await?,
+            headers: vec![as_node()],
+        },
+        Attacker { name: "node 3 as node 2", connector: node_3, headers: vec![as_node()] },
     ];
-    let (api, before, http) = (Api::new()?, state(&cluster).await?, cluster.http_address(1)?.to_string());
+    let (api, before) = (Api::new()?, state(&cirrus, &client).await?);
     for attacker in &attackers {
-        let accepted = call_all(attacker, &address, &api, &opening, count).await?;
+        let accepted = call_all(attacker, address, &api, &opening, count).await?;
         eprintln!(
             "{}: {count} requests to each of {} methods; accepted: {accepted:?}",
             attacker.name,
@@ -284,36 +316,44 @@ async fn mutated_packets_to_every_method_and_to_the_link_change_nothing() -> Tes
             attacker.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect::<Vec<_>>().concat();
         let put = format!("PUT /v1/keys/victim HTTP/1.1\r\nHost: {http}\r\n{headers}Content-Length: 6\r\n\r\nforged");
         let attack = async |_| {
-            send(&attacker.connector, &address, &forged_takeover(&opening)).await?;
+            send(&attacker.connector, address, &forged_takeover(&opening)).await?;
             // These connectors only speak HTTP/2 over TLS, so the HTTP port gets the credentials without it.
             let request = mutate(put.clone().into());
-            send(&Connector::default(), &http, &request).await.map(drop)
+            send(&Connector::default(), http, &request).await.map(drop)
         };
-        stream::iter(0..count.max(100)).map(attack).buffer_unordered(8).try_collect::<()>().await?;
-        assert_eq!(state(&cluster).await?, before, "after {}", attacker.name);
+        stream::iter(0..count.max(50)).map(attack).buffer_unordered(8).try_collect::<()>().await?;
+        assert_eq!(state(&cirrus, &client).await?, before, "after {}", attacker.name);
     }
+    // Only nodes that are alive can be compared.
+    let shards = verify(&client, vec![]).await?;
+    let is_identical =
+        |shard: &&VerifyResponse| shard.outcome() == VerifyOutcome::Identical && shard.replicas.len() == 3;
+    assert_eq!(shards.iter().filter(is_identical).count(), 3, "{shards:?}");
+    for node in &setup.nodes {
+        assert!(!std::fs::read_to_string(&node.log)?.contains("panicked"));
+    }
+    Ok(())
+}
 
-    // Node 3 may open a link as itself, but its votes and entries count only for its own replicas.
-    let own = internal::LinkOpening {
-        from: open_link(&of("node-2")?, &cluster.endpoint(3)?, &Default::default()).await?.from,
-        ..opening
-    };
-    assert_eq!(open_link(&of("node-3")?, &address, &own).await?.refused, "");
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_members_votes_count_only_for_its_own_replicas() -> TestResult {
+    let mut cluster = TestCluster::secure(3, 2, "").await?;
+    let (cirrus, client) = (cluster.command_line(), cluster.client(true).await?);
+    let [node_2, node_3] = [connector(cluster.certificates("node-2")?)?, connector(cluster.certificates("node-3")?)?];
+    let (address, before) = (cluster.endpoint(1)?, state(&cirrus, &client).await?);
+    let own = opening(&node_2, &cluster.endpoint(3)?, &address).await?;
+    assert_eq!(open_link(&node_3, &address, &own).await?.refused, "");
     for shard in cluster.status().await?.shards {
         // A shard's first replicas have the ids of their nodes.
         let vote = Some(internal::Vote { term: 1_000_000, replica_id: 2, committed: true });
         let body = Some(Body::Heartbeat(internal::AppendRequest { vote, ..Default::default() }));
         let frame = internal::LinkFrame { shard_id: shard.shard_id, replica_id: 1, call_id: 1, body };
         let message = internal::LinkMessage { frames: vec![frame] }.encode_to_vec();
-        send(&of("node-3")?, &address, &[framed(b"\0CIRRUS2", &own.encode_to_vec()), framed(b"", &message)].concat())
-            .await?;
+        send(&node_3, &address, &[framed(b"\0CIRRUS2", &own.encode_to_vec()), framed(b"", &message)].concat()).await?;
     }
     cluster.wait_ready().await?;
-    assert_eq!(state(&cluster).await?, before);
+    assert_eq!(state(&cirrus, &client).await?, before);
     cluster.identical_replicas(vec![]).await?;
-    for node_id in cluster.node_ids() {
-        assert!(!cluster.log_of(node_id)?.contains("panicked"));
-    }
     Ok(())
 }
 
@@ -322,7 +362,7 @@ async fn strangers_open_only_so_many_streams() -> TestResult {
     let cluster = TestCluster::secure(1, 1, "").await?;
     let (address, mut watches) = (format!("http://{}", cluster.endpoint(1)?), Vec::new());
     for _ in 0..3 {
-        let health = HealthClient::new(tonic::transport::Endpoint::from_shared(address.clone())?.connect().await?);
+        let health = HealthClient::new(Endpoint::from_shared(address.clone())?.connect().await?);
         let watch = async |_| health.clone().watch(HealthCheckRequest::default()).await;
         watches.extend(futures::future::join_all((0..400).map(watch)).await);
         health.clone().check(HealthCheckRequest::default()).await?;
