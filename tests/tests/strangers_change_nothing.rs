@@ -10,11 +10,11 @@ use cirrus_machine::{Connector, Socket};
 use cirrus_proto::internal::v1::link_frame::Body;
 use cirrus_proto::internal::v1::{self as internal, command};
 use cirrus_proto::v1::security_client::SecurityClient;
-use cirrus_proto::v1::{EnrollRequest, PutRequest, VerifyOutcome, VerifyResponse};
+use cirrus_proto::v1::{EnrollRequest, PutRequest};
 use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::command_line::CommandLine;
 use cirrus_tests::outcome::TestResult;
-use cirrus_tests::replicas::verify;
+use cirrus_tests::replicas::verify_identical;
 use cirrus_tests::secure_setup::SecureSetup;
 use cirrus_tests::wait::{PATIENCE, eventually};
 use cirrus_tls::{Files, NewKey, Tls};
@@ -256,7 +256,7 @@ async fn mutated_packets_change_nothing_in_a_cluster_from_invitations() -> TestR
 
 /// `CIRRUS_TEST_PACKETS` sets how many packets each attacker sends to each method, to the link and to the HTTP port.
 async fn attack(setup: &SecureSetup) -> TestResult {
-    let count: usize = std::env::var("CIRRUS_TEST_PACKETS").map_or(Ok(10), |text| text.parse())?;
+    let count: usize = std::env::var("CIRRUS_TEST_PACKETS").map_or(Ok(20), |text| text.parse())?;
     let (cirrus, [first, second, third]) = (setup.command_line(), &setup.nodes[..]) else { panic!("three nodes") };
     let admin = Credentials { directory: Some(setup.path("certs/admin").into()), ..Credentials::default() };
     let config = ClientConfig::new(cirrus.endpoints.split(',')).with_credentials(&admin)?;
@@ -321,14 +321,11 @@ async fn attack(setup: &SecureSetup) -> TestResult {
             let request = mutate(put.clone().into());
             send(&Connector::default(), http, &request).await.map(drop)
         };
-        stream::iter(0..count.max(50)).map(attack).buffer_unordered(8).try_collect::<()>().await?;
+        stream::iter(0..count.max(100)).map(attack).buffer_unordered(8).try_collect::<()>().await?;
         assert_eq!(state(&cirrus, &client).await?, before, "after {}", attacker.name);
     }
     // Only nodes that are alive can be compared.
-    let shards = verify(&client, vec![]).await?;
-    let is_identical =
-        |shard: &&VerifyResponse| shard.outcome() == VerifyOutcome::Identical && shard.replicas.len() == 3;
-    assert_eq!(shards.iter().filter(is_identical).count(), 3, "{shards:?}");
+    assert_eq!(verify_identical(&client, vec![], &[1, 2, 3]).await?.len(), 3);
     for node in &setup.nodes {
         assert!(!std::fs::read_to_string(&node.log)?.contains("panicked"));
     }
@@ -354,6 +351,9 @@ async fn a_members_votes_count_only_for_its_own_replicas() -> TestResult {
     cluster.wait_ready().await?;
     assert_eq!(state(&cirrus, &client).await?, before);
     cluster.identical_replicas(vec![]).await?;
+    for node_id in cluster.node_ids() {
+        assert!(!cluster.log_of(node_id)?.contains("panicked"));
+    }
     Ok(())
 }
 
