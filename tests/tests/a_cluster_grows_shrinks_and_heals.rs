@@ -29,16 +29,6 @@ async fn crash(cluster: &mut TestCluster, load: &SteadyLoad, node_id: u64) -> Re
     cluster.restart(node_id).await
 }
 
-/// Runs `cirrus cluster …` until the cluster accepts it, and returns the output. A node that has just returned may cause a refusal.
-async fn change(cluster: &TestCluster, arguments: &[&str]) -> Result<String> {
-    eventually("the change is made", async || {
-        let run = cluster.command_line().run(&[&["cluster"], arguments].concat()).await?;
-        ensure!(run.code == 0, "{run:?}");
-        Ok(run.output)
-    })
-    .await
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn from_one_node_to_five_and_back_to_three_with_kills_in_between() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 8, ..ClusterOptions::default() }).await?;
@@ -58,9 +48,9 @@ async fn from_one_node_to_five_and_back_to_three_with_kills_in_between() -> Test
         wait_even(&cluster).await?;
     }
 
-    change(&cluster, &["drain", "1", "--no-wait"]).await?;
+    cluster.change(&["drain", "1", "--no-wait"]).await?;
     crash(&mut cluster, &load, 3).await?;
-    assert!(change(&cluster, &["drain", "1"]).await?.contains("safe to stop"));
+    assert!(cluster.change(&["drain", "1"]).await?.contains("safe to stop"));
     // A drained node has deleted its data, and still serves every request.
     let shards = cluster.data_directory(1)?.join("shards");
     eventually("only the catalog is left", async || {
@@ -73,12 +63,12 @@ async fn from_one_node_to_five_and_back_to_three_with_kills_in_between() -> Test
     })
     .await?;
     cluster.discard(1).await?;
-    change(&cluster, &["remove", "1"]).await?;
+    cluster.change(&["remove", "1"]).await?;
 
-    change(&cluster, &["remove", "2", "--no-wait"]).await?;
+    cluster.change(&["remove", "2", "--no-wait"]).await?;
     cluster.kill9(2).await?;
     cluster.start_again(2)?;
-    change(&cluster, &["remove", "2"]).await?;
+    cluster.change(&["remove", "2"]).await?;
     load.goes_on().await?;
     cluster.discard(2).await?;
     wait_even(&cluster).await?;
@@ -97,7 +87,7 @@ async fn a_dead_nodes_replicas_are_rebuilt_without_a_command_and_it_may_return()
     wait_even(&cluster).await?;
     load.check(&cluster).await?;
     cluster.command_line().succeeds(&["cluster", "verify"]).await?;
-    assert!(change(&cluster, &["events"]).await?.contains("node 1 has been silent for 5 s"));
+    assert!(cluster.change(&["events"]).await?.contains("node 1 has been silent for 5 s"));
 
     cluster.restart(1).await?;
     wait_even(&cluster).await?;
@@ -120,12 +110,12 @@ async fn a_replaced_node_stays_out_with_its_data_and_without() -> TestResult {
     assert_eq!(cirrus.run(&["status", "--check"]).await?.code, 1);
     assert!(cirrus.succeeds(&["status"]).await?.contains("`cirrus cluster replace 3 --with NEW`"));
     cluster.add_node(4, &[]).await?;
-    let added = change(&cluster, &["add", &cluster.endpoint(4)?]).await?;
+    let added = cluster.change(&["add", &cluster.endpoint(4)?]).await?;
     assert!(added.contains("may not have its share of the data: node 3 is down"), "{added}");
-    let planned = change(&cluster, &["replace", "3", "--with", "4", "--dry-run"]).await?;
+    let planned = cluster.change(&["replace", "3", "--with", "4", "--dry-run"]).await?;
     assert_eq!(planned.matches("node 3 is leaving").count(), 5, "{planned}");
-    assert!(change(&cluster, &["plan"]).await?.starts_with("No moves"));
-    change(&cluster, &["replace", "3", "--with", "4"]).await?;
+    assert!(cluster.change(&["plan"]).await?.starts_with("No moves"));
+    cluster.change(&["replace", "3", "--with", "4"]).await?;
     wait_even(&cluster).await?;
 
     for _ in ["with its data", "without"] {
@@ -146,18 +136,18 @@ async fn a_replaced_node_stays_out_with_its_data_and_without() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_cannot_create_replicas_is_named_and_gets_none() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions { shards: 2, ..ClusterOptions::default() }).await?;
-    change(&cluster, &["pause"]).await?;
+    cluster.change(&["pause"]).await?;
     cluster.add_node(4, &[]).await?;
     for shard_id in [1, 2] {
         std::fs::write(cluster.data_directory(4)?.join(format!("shards/{shard_id}")), "not a directory")?;
     }
-    assert!(change(&cluster, &["remove", "3", "--no-wait"]).await?.contains("shut out for good"));
-    change(&cluster, &["remove", "3", "--cancel", "--no-wait"]).await?;
-    change(&cluster, &["drain", "3", "--no-wait"]).await?;
-    change(&cluster, &["resume"]).await?;
+    assert!(cluster.change(&["remove", "3", "--no-wait"]).await?.contains("shut out for good"));
+    cluster.change(&["remove", "3", "--cancel", "--no-wait"]).await?;
+    cluster.change(&["drain", "3", "--no-wait"]).await?;
+    cluster.change(&["resume"]).await?;
     wait_for_warning(&cluster, "node 4 cannot create a replica", true).await?;
     cluster.add_node(5, &[]).await?;
-    assert!(change(&cluster, &["drain", "3"]).await?.contains("safe to stop"));
+    assert!(cluster.change(&["drain", "3"]).await?.contains("safe to stop"));
     Ok(())
 }
 
@@ -199,7 +189,7 @@ async fn the_printed_command_line_starts_a_node_that_gets_its_zones_share() -> T
     command.args(words).current_dir(spare.directory()?);
     let _node = LooseNode::start_command(spare.directory()?, "added", command)?;
 
-    assert!(change(&cluster, &["add", &address, "--zone", "b"]).await?.contains("Node 4 is active"));
+    assert!(cluster.change(&["add", &address, "--zone", "b"]).await?.contains("Node 4 is active"));
     eventually("the new zone has a replica of every shard", async || {
         let node = &cirrus.json(&["status"]).await?["nodes"][3];
         ensure!(node["zone"] == "b" && node["replicas"] == 2, "{node}");

@@ -52,12 +52,7 @@ async fn an_erasure_destroys_the_key_of_a_removed_node() -> TestResult {
         Ok(())
     })
     .await?;
-    eventually("node 4 is removed", async || {
-        let run = cirrus.run(&["cluster", "remove", "4"]).await?;
-        ensure!(run.code == 0, "{run:?}");
-        Ok(())
-    })
-    .await?;
+    cluster.change(&["remove", "4"]).await?;
     cluster.discard(4).await?;
     cirrus.current_keys().await?;
     assert_eq!(keys_in(&service)?.len(), 4, "a copy of the key ring may still need the removed node's key");

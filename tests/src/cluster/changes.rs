@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use nix::sys::signal::Signal;
 
 use super::{Node, TestCluster, cirrus_binary};
 use crate::command_line::CommandLine;
+use crate::wait::eventually;
 
 impl TestCluster {
     /// Starts a further node, and waits until it is ready.
@@ -14,6 +15,16 @@ impl TestCluster {
         self.nodes.insert(node_id, Node::prepare(self.directory()?, node_id)?);
         self.set_program(node_id, &cirrus_binary()?, flags)?;
         self.restart(node_id).await
+    }
+
+    /// Runs `cirrus cluster …` until the cluster accepts it, and returns the output. A node that has just returned may cause a refusal.
+    pub async fn change(&self, arguments: &[&str]) -> Result<String> {
+        eventually("the change is made", async || {
+            let run = self.command_line().run(&[&["cluster"], arguments].concat()).await?;
+            ensure!(run.code == 0, "{run:?}");
+            Ok(run.output)
+        })
+        .await
     }
 
     /// Kills a node for good.
