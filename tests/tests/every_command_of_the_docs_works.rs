@@ -43,8 +43,14 @@ const PROCEDURES: Page = Page {
         "cirrus proc schedules",
         "cirrus proc unschedule",
         "cirrus proc call orders.place",
-        "cirrus proc call lightcloud.day_get",
     ],
+};
+const LUA_REFERENCE: Page = Page {
+    name: "docs/lua-reference.md",
+    nodes: 1,
+    shards: 8,
+    untyped: &[],
+    varying: &["cirrus proc call lightcloud.day_get"],
 };
 const SQL: Page = Page {
     name: "docs/sql.md",
@@ -105,13 +111,14 @@ const SECURITY: Page = Page {
     varying: &["cirrus usage", "cirrus audit", "cirrus erase-user"],
 };
 
-const PAGES: [Page; 14] = [
+const PAGES: [Page; 15] = [
     SECURITY,
     BACKUPS,
     HISTORY,
     README,
     CLUSTER,
     PROCEDURES,
+    LUA_REFERENCE,
     SQL,
     HTTP,
     PYTHON,
@@ -219,6 +226,12 @@ async fn about_procedures() -> TestResult {
     // At the end of the tutorial, version 2 is active, and its rule applies.
     let (succeeded, refused) = reader.run("cirrus proc call stock.reserve --key shoes order10 6").await?;
     assert!(!succeeded && refused.contains("1 to 5 pieces"), "{refused}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn in_the_lua_reference() -> TestResult {
+    LUA_REFERENCE.type_all().await?;
     Ok(())
 }
 
