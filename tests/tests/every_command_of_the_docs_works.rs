@@ -26,12 +26,14 @@ const STARTS_CLUSTER: &str = "cirrus dev";
 
 const README: Page = Page {
     name: "README.md",
-    nodes: 3,
+    nodes: 1,
     shards: 8,
     // These scripts build everything. The second one runs this test.
     untyped: &["./scripts/run", "./scripts/test"],
-    varying: &["cirrus status"],
+    varying: &[],
 };
+const GETTING_STARTED: Page =
+    Page { name: "docs/getting-started.md", nodes: 3, shards: 8, untyped: &[], varying: &["cirrus status"] };
 const PROCEDURES: Page = Page {
     name: "docs/procedures.md",
     nodes: 3,
@@ -111,11 +113,12 @@ const SECURITY: Page = Page {
     varying: &["cirrus usage", "cirrus audit", "cirrus erase-user"],
 };
 
-const PAGES: [Page; 15] = [
+const PAGES: [Page; 16] = [
     SECURITY,
     BACKUPS,
     HISTORY,
     README,
+    GETTING_STARTED,
     CLUSTER,
     PROCEDURES,
     LUA_REFERENCE,
@@ -198,6 +201,16 @@ fn prepare(directory: &Path) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_the_readme() -> TestResult {
     README.type_all().await?;
+    // The procedure that the page shows is the one that its commands upload.
+    let page = std::fs::read_to_string(root().join(README.name))?;
+    let shown = page.split_once("-- from docs/examples/bank.lua\n").unwrap().1.split_once("```").unwrap().0;
+    assert!(std::fs::read_to_string(root().join("docs/examples/bank.lua"))?.contains(shown), "{shown}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn on_the_page_for_getting_started() -> TestResult {
+    GETTING_STARTED.type_all().await?;
     Ok(())
 }
 

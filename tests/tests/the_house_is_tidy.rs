@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 const LINES_MAX: usize = 500;
 /// Maximum width of a comment. A wider comment does not fit next to a second file on a screen.
 const COMMENT_CHARS_MAX: usize = 140;
+/// Maximum number of words in the README, besides its code blocks. The rest belongs in `docs/`.
+const README_WORDS_MAX: usize = 800;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
@@ -86,6 +88,15 @@ fn links_lead_somewhere() {
         }
     }
     assert_none(&problems);
+}
+
+#[test]
+fn the_readme_is_short() {
+    let page = std::fs::read_to_string(root().join("README.md")).unwrap();
+    let prose = page.split("\n```").step_by(2);
+    // The bars of tables and the marks of lists and headings are no words.
+    let words = prose.flat_map(str::split_whitespace).filter(|word| word.chars().any(char::is_alphanumeric)).count();
+    assert!(words <= README_WORDS_MAX, "README.md has {words} words, above {README_WORDS_MAX}");
 }
 
 /// Returns the licences that deny.toml allows.
