@@ -91,6 +91,24 @@ fn links_lead_somewhere() {
 }
 
 #[test]
+fn every_page_is_in_the_index() {
+    let docs = root().join("docs");
+    let indexes = ["README.md", "SUMMARY.md"];
+    let mut problems = Vec::new();
+    for index in indexes {
+        let text = std::fs::read_to_string(docs.join(index)).unwrap();
+        for entry in std::fs::read_dir(&docs).unwrap() {
+            let name = entry.unwrap().file_name().into_string().unwrap();
+            let is_page = Path::new(&name).extension().is_some_and(|found| found == "md");
+            if is_page && !indexes.contains(&name.as_str()) && !text.contains(&format!("]({name})")) {
+                problems.push(format!("docs/{index} does not list {name}"));
+            }
+        }
+    }
+    assert_none(&problems);
+}
+
+#[test]
 fn the_readme_is_short() {
     let page = std::fs::read_to_string(root().join("README.md")).unwrap();
     let prose = page.split("\n```").step_by(2);
