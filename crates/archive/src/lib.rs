@@ -18,6 +18,7 @@
 //! `cirrus-cluster` decides what to write (`backup/`), and restores from these files (`history/`).
 
 mod backups;
+mod directory;
 mod format;
 mod location;
 mod log;

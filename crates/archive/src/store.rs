@@ -12,7 +12,7 @@ use object_store::{ObjectStore, ObjectStoreExt as _};
 use prost::Message;
 use tokio::sync::Semaphore;
 
-use crate::{format, location};
+use crate::{directory, format, location};
 
 pub(crate) const MARKER: &str = "ARCHIVE";
 pub(crate) const END: &str = "END";
@@ -140,8 +140,19 @@ impl Archive {
         let file =
             threads::spawn_blocking(move || format::encode(&own_name, &message)).await.map_err(Failure::internal)?;
         let bytes = file.len() as u64;
-        let (store, path) = (self.store.clone(), self.path(name));
-        self.bounded(async move { store.put(&path, file.into()).await }).await.map(|_| bytes)
+        // Only the marker's write may create the directory.
+        if self.url.starts_with('/') && name != MARKER {
+            let (url, name) = (self.url.clone(), name.to_owned());
+            self.bounded(async move {
+                let written = threads::spawn_blocking(move || directory::write(&url, &name, &file)).await?;
+                written.map_err(|problem| object_store::Error::Generic { store: "directory", source: problem.into() })
+            })
+            .await?;
+        } else {
+            let (store, path) = (self.store.clone(), self.path(name));
+            self.bounded(async move { store.put(&path, file.into()).await }).await?;
+        }
+        Ok(bytes)
     }
 
     pub(crate) async fn read<M: Message + Default + 'static>(&self, name: &str) -> Result<M, Failure> {

@@ -129,3 +129,19 @@ async fn a_place_with_other_files_is_not_used() {
     assert!(archive.begin(&ArchiveMarker::default()).await.unwrap_err().message.contains("passwd"));
     assert_eq!(archive.check_is(0).await.unwrap_err().reason, Reason::ArchiveUnavailable);
 }
+
+#[tokio::test]
+async fn a_write_never_fills_the_place_of_a_missing_mount() {
+    let (directory, archive) = new_archive().await;
+    let (place, away) = (directory.path().join("a b"), directory.path().join("away"));
+    std::fs::rename(&place, &away).unwrap();
+    assert_eq!(archive.write_segment(segment(0, 5)).await.unwrap_err().reason, Reason::ArchiveUnavailable);
+    assert!(!place.exists());
+    // An empty directory is what remains of a mount.
+    std::fs::create_dir(&place).unwrap();
+    let failure = archive.write_end(ArchiveEnd::default()).await.unwrap_err();
+    assert!(failure.message.contains("a b/ARCHIVE"), "{failure}");
+    assert_eq!(std::fs::read_dir(&place).unwrap().count(), 0);
+    std::fs::rename(&away, &place).unwrap();
+    archive.write_segment(segment(0, 5)).await.unwrap();
+}
