@@ -34,12 +34,12 @@ struct Shared {
 }
 
 impl Client {
-    /// Creates a client, and asks the endpoints for the shard map, which contains the leader of each shard. Fails if none of them answers.
-    /// Nodes answer even before they have joined a cluster.
+    /// Creates a client, and asks the endpoints for the shard map, which contains the leader of each shard. Fails if none of them answers
+    /// within [`ClientConfig::timeout`], and at once if all of them refuse. Nodes answer even before they have joined a cluster.
     pub async fn connect(config: ClientConfig) -> Result<Client, ClientError> {
         let config = Arc::new(config);
         let router = Arc::new(Router::new(Arc::clone(&config))?);
-        router.refresh().await?;
+        router.connect().await?;
         let timeout = config.timeout;
         let shared = Shared {
             request_ids: config.request_ids.then(|| RequestIds::new(config.clock.clone())),
@@ -105,6 +105,7 @@ impl Client {
             backoff: Backoff::new(config.backoff_min, config.backoff_max),
             outcome_unknown: false,
             id_renewed: false,
+            refusal: None,
         }
     }
 
@@ -203,8 +204,11 @@ impl Client {
         let decision = decide(&trouble, retry.resendable);
         let pause = retry.backoff.pause(&trouble);
         if decision == Decision::GiveUp || Instant::now() + pause + ATTEMPT_MIN >= retry.deadline {
-            return Err(trouble.into_error(node.address(), retry.outcome_unknown));
+            // The last attempt gets what is left of the time, which may be a few milliseconds. That it ran out says less than the refusal.
+            let refusal = retry.refusal.take().filter(|_| trouble.is_timeout() && !retry.outcome_unknown);
+            return Err(refusal.unwrap_or(trouble).into_error(node.address(), retry.outcome_unknown));
         }
+        retry.refusal = matches!(trouble, Trouble::Failed(_)).then(|| trouble.clone());
         tracing::debug!(node = node.address(), ?trouble, ?pause, "sending the request again");
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
@@ -227,4 +231,6 @@ pub(crate) struct Retry {
     outcome_unknown: bool,
     /// Whether the request already got a new id, because a shard refused the time in its first one.
     id_renewed: bool,
+    /// The cluster's reason for refusing the previous attempt, if it did.
+    refusal: Option<Trouble>,
 }

@@ -95,6 +95,15 @@ impl Trouble {
         Trouble::Foreign(status.code(), status.message().to_owned())
     }
 
+    /// Whether the attempt's time ran out, in the client or in the node.
+    pub(crate) fn is_timeout(&self) -> bool {
+        match self {
+            Trouble::TimedOut(_) | Trouble::Foreign(Code::Cancelled | Code::DeadlineExceeded, _) => true,
+            Trouble::Failed(failure) => failure.reason == Reason::DeadlineExceeded,
+            Trouble::NotSent(_) | Trouble::Lost(_) | Trouble::Foreign(..) => false,
+        }
+    }
+
     /// Whether the attempt, if it was a mutating request, may have taken effect.
     pub(crate) fn outcome_unknown(&self) -> bool {
         match self {

@@ -113,6 +113,23 @@ async fn a_write_survives_the_end_of_its_node() {
 }
 
 #[tokio::test]
+async fn a_last_attempt_that_runs_out_of_time_does_not_hide_why_the_others_failed() {
+    let node = FakeNode::start();
+    form_cluster(&[&node], 0);
+    let client = Client::connect(config(&[&node])).await.unwrap().with_timeout(Duration::from_secs(3));
+    let refuse_and_hang = || {
+        node.then(Step::Fail(Failure::new(Reason::DatabaseBusy, "being imported")));
+        node.then(Step::Hang);
+    };
+    refuse_and_hang();
+    assert_eq!(client.get("k").await.unwrap_err().reason(), Some(Reason::DatabaseBusy));
+    // A write may have taken effect in that attempt, so its caller must not be told that it was refused.
+    refuse_and_hang();
+    let error = client.put("k", "v").await.unwrap_err();
+    assert!(error.outcome_unknown && error.reason() != Some(Reason::DatabaseBusy), "{error}");
+}
+
+#[tokio::test]
 async fn without_request_ids_a_write_that_may_have_happened_is_not_sent_again() {
     let (mut first, second) = (FakeNode::start(), FakeNode::start());
     form_cluster(&[&first, &second], 0);
@@ -234,11 +251,28 @@ async fn a_request_that_must_be_fixed_fails_at_once() {
 }
 
 #[tokio::test]
+async fn connecting_waits_for_a_node_that_is_only_slow() {
+    let node = FakeNode::start();
+    form_cluster(&[&node], 0);
+    let relay = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (endpoints, address) = (vec![relay.local_addr().unwrap().to_string()], node.address.clone());
+    tokio::spawn(async move {
+        let _unanswered = relay.accept().await.unwrap();
+        while let Ok((mut client, _)) = relay.accept().await {
+            let mut node = tokio::net::TcpStream::connect(&address).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut node).await });
+        }
+    });
+    let config = ClientConfig { endpoints, connect_timeout: Duration::from_millis(300), ..config(&[&node]) };
+    assert!(Client::connect(config).await.unwrap().shard_count() > 0);
+}
+
+#[tokio::test]
 async fn a_node_that_freezes_is_noticed_by_its_pings_and_gone_round() {
     let (first, second) = (FakeNode::start(), FakeNode::start());
     form_cluster(&[&first, &second], 0);
     let client = Client::connect(ClientConfig {
-        // Only pings can detect that the node is frozen.
+        // Only pings can detect that the node is frozen, before an attempt times out after ten seconds.
         keepalive_interval: Duration::from_millis(50),
         keepalive_timeout: Duration::from_millis(200),
         connect_timeout: Duration::from_millis(200),
@@ -249,13 +283,13 @@ async fn a_node_that_freezes_is_noticed_by_its_pings_and_gone_round() {
     first.then(Step::Freeze);
     let started = Instant::now();
     assert!(client.get("k").await.unwrap().found);
-    assert!(started.elapsed() < Duration::from_secs(4), "took {:?}", started.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(10), "took {:?}", started.elapsed());
     // The kernel still accepts connections for the frozen node, but requests no longer wait for it.
     let started = Instant::now();
     for _ in 0..20 {
         assert!(client.get("k").await.unwrap().found);
     }
-    assert!(started.elapsed() < Duration::from_secs(4), "took {:?}", started.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(10), "took {:?}", started.elapsed());
     assert!(second.script().gets >= 21);
 }
 

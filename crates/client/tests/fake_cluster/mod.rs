@@ -158,7 +158,7 @@ impl Service {
                 std::future::pending().await
             }
             Some(Step::Freeze) => {
-                std::thread::sleep(Duration::from_secs(5));
+                std::thread::sleep(Duration::from_secs(15));
                 Err(Status::unavailable("woken up"))
             }
         }

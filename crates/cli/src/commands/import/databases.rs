@@ -23,6 +23,8 @@ const IMPORTS_AT_ONCE: usize = 4;
 /// Number of attempts to send a file, and the pause after the first attempt. Later pauses are longer.
 const ATTEMPTS: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(250);
+/// How long to wait for another import of the same database. After this time without progress, the cluster lets a new one replace it.
+const BUSY_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The suffixes of the logs that SQLite leaves next to a database that was not closed properly. Without its log, the database's file may
 /// lack changes, or contain half a transaction.
 const LOGS: [&str; 2] = ["-wal", "-journal"];
@@ -192,10 +194,11 @@ impl Databases {
             return Ok(true);
         }
         // Ask first, since this is cheaper than sending a file that is then refused.
-        match self.client.describe_database(database.clone()).await {
+        let asking = self.client.with_timeout(self.client.timeout().min(BUSY_WAIT_MAX));
+        match asking.describe_database(database.clone()).await {
             Ok(_) => return Ok(false),
             // If an earlier import did not finish, this one replaces it.
-            Err(error) if matches!(error.reason(), Some(Reason::DatabaseNotFound | Reason::DatabaseBusy)) => {}
+            Err(error) if error.reason() == Some(Reason::DatabaseNotFound) || may_pass(&error) => {}
             Err(error) => return Err(error),
         }
         let (mut attempt, mut perhaps_stored) = (1, false);
