@@ -65,7 +65,7 @@ pub(crate) struct Global {
     #[arg(long, global = true, env = "CIRRUS_CREDENTIALS", value_name = "DIR")]
     pub(crate) credentials: Option<PathBuf>,
     /// Maximum time for each request, including retries. Reads of the past get at least ten minutes.
-    #[arg(long, global = true, value_name = "MS", default_value_t = 10_000)]
+    #[arg(long, global = true, env = "CIRRUS_TIMEOUT_MS", value_name = "MS", default_value_t = 10_000)]
     pub(crate) timeout_ms: u64,
     /// The output format: readable text, or JSON for programs.
     #[arg(short = 'o', long, global = true, value_enum, default_value_t = Format::Table)]

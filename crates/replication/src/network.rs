@@ -133,6 +133,7 @@ impl Network {
         if !pre_vote && !request.leadership_transfer {
             self.lease.until_expired().await;
         }
+        metrics::counter!("cirrus_vote_requests_total").increment(1);
         let body = Body::Vote(pb::VoteRequest {
             vote: Some(vote_to_pb(&request.vote)),
             last_log_id: request.last_log_id.as_ref().map(log_id_to_pb),

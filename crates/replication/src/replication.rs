@@ -430,6 +430,7 @@ fn describe_metrics() {
     metrics::describe_counter!("cirrus_replicas_removed_total", "Replicas that were deleted after a move");
     metrics::describe_counter!("cirrus_splits_total", "Replicas of new shards that were split off");
     metrics::describe_counter!("cirrus_early_elections_total", "Attempts to replace a leader whose process had ended");
+    metrics::describe_counter!("cirrus_vote_requests_total", "Requests for a vote or a pre-vote that this node sent");
 }
 
 /// Waits until a group fails, counts the failure in a metric, and restarts the group from its log and state. If a group keeps failing, the
