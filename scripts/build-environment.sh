@@ -90,9 +90,11 @@ begin_rocksdb() {
     export ROCKSDB_LIB_DIR
     [[ ! -f $ROCKSDB_LIB_DIR/librocksdb.a ]] || return 0
     # The compilers run in their own process group, so that the loop below can stop them when this script ends, even if the script is
-    # killed.
-    setsid scripts/build-rocksdb >/dev/null &
+    # killed. They have a low priority: our crates wait for each other, and RocksDB then uses the processors that would be idle.
+    set -m
+    nice -n 19 scripts/build-rocksdb >/dev/null </dev/null &
     rocksdb_job=$!
+    set +m
     (
         while kill -0 $$ && kill -0 "$rocksdb_job"; do sleep 1; done
         kill -- "-$rocksdb_job"
@@ -105,21 +107,28 @@ await_rocksdb() {
     rocksdb_job=
 }
 
-# Builds the binary. The arguments are options for cargo.
-build_cirrus() {
+# Builds a program. $1 is its name, and the other arguments are options for cargo, which must select packages.
+build_program() {
+    local name=$1
+    shift
     if [[ -n ${rocksdb_job:-} ]]; then
-        # While RocksDB is compiling, build these two packages. They need nearly the same libraries as the binary, with the same features.
-        with_progress cargo build "$@" -p cirrus-server -p cirrus-bench || return
+        with_progress cargo build "$@" --lib || return
         await_rocksdb
     fi
-    with_progress cargo build "$@" -p cirrus-cli
+    with_progress cargo build "$@" --bin "$name"
+}
+
+# Builds a program with the profile `dev`. Cargo chooses the features of dependencies for the selected packages, and compiles a dependency
+# and all that use it again for each choice. So every build with this profile selects the whole workspace (docs/decisions/0054).
+build_dev() {
+    build_program "$1" --workspace
 }
 
 # Builds the binary for deployment and benchmarks, and sets `release_binary` to its path. Do not call this in a command substitution: a
 # failed build would not stop the script there, and the script would use an older binary.
 build_release() {
     echo "Optimising everything as one program, which takes minutes" >&2
-    build_cirrus --release
+    build_program cirrus --release -p cirrus-cli
     # shellcheck disable=SC2034  # Read by the scripts that source this.
     release_binary=$CARGO_TARGET_DIR/release/cirrus
 }

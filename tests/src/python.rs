@@ -1,5 +1,6 @@
 //! Runs Python clients, and creates their virtual environments.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
@@ -8,6 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::process::Command;
+
+use crate::wait::PATIENCE;
 
 /// The packages that a Python client needs if it does not use the package `cirrus`.
 const GRPC_PACKAGES: [&str; 3] = ["grpcio==1.71.0", "grpcio-reflection==1.71.0", "protobuf==5.29.4"];
@@ -45,32 +48,32 @@ pub async fn with_s3() -> Result<PathBuf> {
     environment("python-s3", &S3_PACKAGES, &S3_PACKAGES.join(" ")).await
 }
 
-/// Returns a Python interpreter with the package `cirrus`, which is built from the current source.
+/// Returns a Python interpreter with the package `cirrus`: from the wheel that `CIRRUS_TEST_WHEEL` names, or else from the source and the
+/// library that cargo has built.
 pub async fn with_cirrus() -> Result<PathBuf> {
     let _held = lock("python-package").await?;
-    // The first test of a run builds the wheel for all tests of this run.
-    let run_id = std::env::var("NEXTEST_RUN_ID").unwrap_or_default();
-    let built_by = profile_directory()?.join("python-package.run");
-    if !run_id.is_empty() && std::fs::read_to_string(&built_by).is_ok_and(|id| id == run_id) {
-        return Ok(profile_directory()?.join("python-package/bin/python"));
+    if let Ok(wheel) = std::env::var("CIRRUS_TEST_WHEEL") {
+        let mut hash = DefaultHasher::new();
+        std::fs::read(&wheel).context("CIRRUS_TEST_WHEEL")?.hash(&mut hash);
+        return environment("python-wheel", &["--no-index", &wheel], &format!("{:x}", hash.finish())).await;
     }
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("the repository's root")?;
-    let mut script = Command::new(root.join("scripts/package-python"));
-    // Use this test's target directory, which already contains most of the libraries that the package needs.
-    let target = profile_directory()?.parent().context("the target directory")?.to_owned();
-    script.args(["--profile", "dev"]).env("CARGO_TARGET_DIR", target);
-    // The test runner sets these. The build script of `ring` watches them, so they would make cargo compile much of the package again.
-    let is_about_tests =
-        |name: &str| name == "OUT_DIR" || name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_about_tests)) {
-        script.env_remove(name);
+    let library = profile_directory()?.join("libcirrus_python.so");
+    ensure!(library.is_file(), "{} does not exist: build it first (cargo build --workspace --lib)", library.display());
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/python/python/cirrus");
+    let mut links = vec![(library, OsString::from("_native.abi3.so"))];
+    for file in std::fs::read_dir(source)? {
+        let file = file?;
+        links.extend(file.path().is_file().then(|| (file.path(), file.file_name())));
     }
-    let printed = run(&mut script, Duration::from_secs(280)).await?;
-    let wheel = printed.lines().next().context("the script prints the wheel's path")?;
-    let mut hash = DefaultHasher::new();
-    std::fs::read(wheel)?.hash(&mut hash);
-    let python = environment("python-package", &["--no-index", wheel], &format!("{:x}", hash.finish())).await?;
-    std::fs::write(built_by, run_id)?;
+    links.sort();
+    let python = environment("python-source", &[], &format!("{links:?}")).await?;
+    let mut ask = Command::new(&python);
+    ask.args(["-c", "import sysconfig; print(sysconfig.get_path('platlib'))"]);
+    let package = Path::new(run(&mut ask, PATIENCE).await?.trim()).join("cirrus");
+    std::fs::create_dir_all(&package)?;
+    for (target, name) in links.into_iter().filter(|(_, name)| !package.join(name).exists()) {
+        std::os::unix::fs::symlink(target, package.join(name))?;
+    }
     Ok(python)
 }
 
@@ -94,12 +97,17 @@ async fn environment(name: &str, install: &[&str], stamp: &str) -> Result<PathBu
     if std::fs::read_to_string(&installed).is_ok_and(|installed| installed == stamp) {
         return Ok(python);
     }
-    run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&environment), Duration::from_secs(60))
+    let mut venv = Command::new("python3");
+    venv.args(["-m", "venv", "--clear"]).args(install.is_empty().then_some("--without-pip")).arg(&environment);
+    run(&mut venv, PATIENCE)
         .await
         .context("this test needs python3 with its venv module (Debian: python3, python3-venv)")?;
-    let mut pip = Command::new(&python);
-    pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check"]).args(install);
-    run(&mut pip, Duration::from_secs(240)).await?;
+    if !install.is_empty() {
+        // Python compiles the few modules that a test uses when it imports them.
+        let mut pip = Command::new(&python);
+        pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile"]).args(install);
+        run(&mut pip, 2 * PATIENCE).await?;
+    }
     std::fs::write(installed, stamp)?;
     Ok(python)
 }

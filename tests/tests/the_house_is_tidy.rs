@@ -1,6 +1,7 @@
 //! Checks rules for the repository that the compiler does not enforce.
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// Maximum number of lines in a file. A file should contain one idea, and a longer file usually contains two.
@@ -156,4 +157,22 @@ fn every_dependency_has_a_licence_that_is_allowed() {
     let problems: Vec<String> = refused.map(|package| format!("{}: {}", package["name"], package["license"])).collect();
     assert_none(&problems);
     assert!(is_allowed("(GPL-3.0 OR MIT) AND ISC", &allowed) && !is_allowed("MIT AND GPL-3.0", &allowed));
+}
+
+/// Returns the packages that a build of the workspace compiles, each with its features.
+fn compiled(edges: &str) -> BTreeSet<String> {
+    let mut cargo = std::process::Command::new(std::env::var("CARGO").unwrap_or("cargo".to_owned()));
+    cargo.args(["tree", "--workspace", "--offline", "--locked", "--prefix=none", "--format={p} {f}", "--edges", edges]);
+    let output = cargo.current_dir(root()).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap().lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+/// If only tests switch a feature on, its crate and all that use it are compiled twice (docs/decisions/0054).
+#[test]
+fn tests_reuse_what_was_compiled_for_the_binary() {
+    let (for_programs, for_tests) = (compiled("normal,build"), compiled("normal,build,dev"));
+    assert!(for_programs.len() > 100, "only {} packages", for_programs.len());
+    let problem = |package| format!("{package} has more features in tests; add them to a normal dependency, too");
+    assert_none(&for_programs.difference(&for_tests).map(problem).collect::<Vec<_>>());
 }
