@@ -4,6 +4,7 @@
 //! - [`cluster`] starts clusters of `cirrus serve` processes, and kills, pauses and restarts these nodes;
 //! - [`loose_node`] runs a single node that belongs to no such cluster, with any command line;
 //! - [`secure_setup`] starts secure clusters with the commands from the documentation;
+//! - [`tier`] gives the size of a load and the seed of random choices, which differ between the quick checks and the long ones;
 //! - [`wait`] waits until a condition holds, for example until a shard has a leader;
 //! - [`shards`] and [`http`] read the nodes' status and metrics, and [`replicas`] compares their data;
 //! - [`network`] relays the traffic between the nodes, and cuts links in one direction or both;
@@ -42,6 +43,7 @@ pub mod shards;
 pub mod sql;
 pub mod sql_logic;
 pub mod steady_load;
+pub mod tier;
 pub mod wait;
 pub mod workload;
 pub mod writers;

@@ -26,7 +26,6 @@ pub struct SimulatedNode {
     /// The running node.
     pub node: Arc<ClusterNode>,
     front: Front,
-    /// Dropping this would end all open streams.
     stop: Stop,
     streams_per_connection: u32,
 }
@@ -52,33 +51,55 @@ impl SimulatedNode {
         Ok(SimulatedNode { node, front, stop, streams_per_connection: config.limits.streams_per_connection })
     }
 
-    /// Serves connections from clients and other nodes until no more can arrive.
+    /// Serves connections from clients and other nodes until `shutdown` completes. Then stops in the same steps as a real node.
     ///
     /// # Errors
     /// If the gRPC server fails.
-    pub async fn serve(self, mut accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>) -> Result<(), ServeError> {
+    pub async fn serve(
+        self,
+        accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>,
+        shutdown: impl Future<Output = ()>,
+    ) -> Result<(), ServeError> {
         let (clients, connections) = mpsc::unbounded_channel();
-        let SimulatedNode { node, front, stop: _stop, streams_per_connection } = self;
-        let accepting = async move {
-            while let Some(stream) = accepted.recv().await {
-                let (clients, node) = (clients.clone(), Arc::clone(&node));
-                tokio::spawn(async move {
-                    let mut connection = Connection { first: None, stream };
-                    // If this fails, the other side has closed the connection.
-                    if let Ok(first) = connection.stream.read_u8().await {
-                        connection.first = Some(first);
-                        match first {
-                            LINK_FIRST_BYTE => node.replication().serve_link(connection, None).await,
-                            _ => drop(clients.send(io::Result::Ok(connection))),
-                        }
-                    }
-                });
-            }
+        let SimulatedNode { node, front, stop, streams_per_connection } = self;
+        let accepting = tokio::spawn(accept(Arc::clone(&node), accepted, clients));
+        let mut closing = stop.listeners.subscribe();
+        let closes = async move {
+            // This only fails if the sender was dropped. In that case, the listener closes, too.
+            let _ = closing.wait_for(|closing| *closing).await;
+            accepting.abort();
         };
-        let serving = grpc::server(streams_per_connection)
-            .serve_with_incoming(front.grpc, UnboundedReceiverStream::new(connections));
-        let (served, ()) = tokio::join!(serving, accepting);
-        Ok(served?)
+        let connections = UnboundedReceiverStream::new(connections);
+        let serving =
+            grpc::server(streams_per_connection).serve_with_incoming_shutdown(front.grpc, connections, closes);
+        tokio::pin!(serving);
+        tokio::select! {
+            result = &mut serving => result?,
+            () = shutdown => stop.run(&node, &front.under_way, serving).await?,
+        }
+        Ok(())
+    }
+}
+
+/// Serves the links of other nodes, and passes all other connections on to `clients`.
+async fn accept(
+    node: Arc<ClusterNode>,
+    mut accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>,
+    clients: mpsc::UnboundedSender<io::Result<Connection>>,
+) {
+    while let Some(stream) = accepted.recv().await {
+        let (clients, node) = (clients.clone(), Arc::clone(&node));
+        tokio::spawn(async move {
+            let mut connection = Connection { first: None, stream };
+            // If this fails, the other side has closed the connection.
+            if let Ok(first) = connection.stream.read_u8().await {
+                connection.first = Some(first);
+                match first {
+                    LINK_FIRST_BYTE => node.replication().serve_link(connection, None).await,
+                    _ => drop(clients.send(Ok(connection))),
+                }
+            }
+        });
     }
 }
 

@@ -14,14 +14,20 @@ use cirrus_machine::Machine;
 use cirrus_server::{ServerConfig, SimulatedNode};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
+use tokio::sync::Notify;
 use tokio::task::LocalSet;
 use tokio::time::Instant;
 
 use crate::disk::SimulatedDisk;
 use crate::network::Network;
-use crate::observer;
+use crate::observer::{self, Observer};
 use crate::randomness::Dice;
 use crate::time;
+
+/// The number of the host with all clients.
+pub(crate) const CLIENTS: usize = 0;
+/// How long each host runs before the next one does. Messages take longer than that.
+pub(crate) const STEP: Duration = Duration::from_millis(2);
 
 /// A running process.
 pub(crate) struct Process {
@@ -98,6 +104,28 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    /// Returns the settings that a real cluster of three nodes has by default, with one data shard for each node to lead.
+    pub(crate) fn defaults() -> Settings {
+        let config = ServerConfig::default();
+        let (timing, storage) = (config.replication.timing(), config.storage.storage());
+        Settings {
+            nodes: 3,
+            resizes: false,
+            replace_after_seconds: 0,
+            shards: 3,
+            splits: 0,
+            session_idle_ms: config.limits.session_idle_ms,
+            clients_ahead_ms: 0,
+            snapshot_log_entries: timing.snapshot_log_entries,
+            idle_heartbeats: timing.idle_heartbeats,
+            keep_log_entries: timing.keep_log_entries,
+            catch_up_log_bytes: timing.catch_up_log_bytes,
+            // Smaller than the default, since the simulated disk keeps its files in memory.
+            segment_bytes: 256 << 10,
+            state_buffer_bytes: storage.state_buffer_bytes,
+        }
+    }
+
     pub(crate) fn draw(seed: u64) -> Settings {
         let mut dice = Dice::new(seed, "settings");
         let resizes = seed.is_multiple_of(3);
@@ -126,6 +154,8 @@ pub(crate) enum Started {
     Starting,
     Runs(Arc<ClusterNode>),
     Failed(String),
+    /// The node was asked to stop, and has done so.
+    Stopped,
 }
 
 /// A machine with a node.
@@ -136,6 +166,8 @@ pub(crate) struct NodeHost {
     /// How far the machine's clock is ahead, in milliseconds.
     pub(crate) clock_ahead_ms: Arc<AtomicI64>,
     started: Arc<Mutex<Started>>,
+    /// Stands for SIGTERM.
+    shutdown: Arc<Notify>,
     /// For each shard, the term that the node's voter had reported as durable when the node crashed.
     durable_terms: BTreeMap<u32, u64>,
     was_wiped: bool,
@@ -155,6 +187,7 @@ impl NodeHost {
             process: None,
             clock_ahead_ms: Arc::default(),
             started: Arc::default(),
+            shutdown: Arc::default(),
             durable_terms: BTreeMap::new(),
             was_wiped: false,
             settings,
@@ -171,6 +204,7 @@ impl NodeHost {
         match self.started() {
             Started::Starting => Some("starts".to_owned()),
             Started::Failed(problem) => Some(format!("failed: {problem}")),
+            Started::Stopped => Some("has stopped".to_owned()),
             Started::Runs(node) => process.look(|| node.not_ready()),
         }
     }
@@ -188,6 +222,8 @@ impl NodeHost {
         let settings = self.settings.clone();
         let started = Arc::new(Mutex::new(Started::Starting));
         self.started = started.clone();
+        self.shutdown = Arc::default();
+        let shutdown = self.shutdown.clone();
         let durable_terms = std::mem::take(&mut self.durable_terms);
         process.spawn(async move {
             let adjust = |config: &mut NodeConfig| {
@@ -202,16 +238,30 @@ impl NodeHost {
                 Ok(server) => {
                     check_votes(&server.node, &durable_terms);
                     *started.lock() = Started::Runs(server.node.clone());
-                    server.serve(accepted).await
+                    server.serve(accepted, shutdown.notified()).await
                 }
                 Err(error) => Err(error),
             };
-            if let Err(error) = ended {
-                *started.lock() = Started::Failed(error.to_string());
-            }
+            *started.lock() = ended.map_or_else(|error| Started::Failed(error.to_string()), |()| Started::Stopped);
         });
         self.process = Some(process);
         Ok(())
+    }
+
+    /// Asks the node to stop, as SIGTERM does. [`NodeHost::started`] tells when it has.
+    pub(crate) fn terminate(&self) {
+        self.shutdown.notify_one();
+    }
+
+    /// Lets the node's process run until the world's clock shows `until`. See [`Process::run`].
+    pub(crate) fn run(&self, until: Duration, jumps: bool, observer: &Observer) {
+        if let Some(process) = &self.process {
+            observer.run_as(self.id);
+            time::disk_hangs_until(self.disk.hangs_until());
+            process.run(until, jumps);
+            time::disk_hangs_until(Duration::ZERO);
+            observer.run_as(CLIENTS);
+        }
     }
 
     /// Ends the node's process at once. A power cut also loses what was not synced.

@@ -10,6 +10,7 @@
 //! | `randomness` | where all random numbers come from |
 //! | `faults` | what can go wrong, and the plan for a run |
 //! | `scenario`, `expiry`, `repeats` | what the clients do, and what they check |
+//! | `timing` | single faults in a healthy cluster, and how long it may take to get over each |
 //! | `observer` | the trace, and counters of rare events |
 //! | `campaign` | runs many seeds, reduces the faults of a failed one, and reports |
 
@@ -27,6 +28,7 @@ mod repeats;
 mod scenario;
 mod splits;
 mod time;
+mod timing;
 mod world;
 
 use std::collections::BTreeSet;
@@ -67,6 +69,9 @@ struct Arguments {
     /// Let only the faults with these numbers happen. Without a number: none.
     #[arg(long, value_delimiter = ',', num_args = 0..)]
     faults: Option<Vec<usize>>,
+    /// Instead of random faults, cause this one in a healthy cluster, and check how long the cluster takes to get over it.
+    #[arg(long, requires = "seed", conflicts_with_all = ["faults", "seconds"])]
+    timing: Option<timing::Scenario>,
     /// Also print the messages of the Raft library.
     #[arg(long)]
     raft: bool,
@@ -98,12 +103,16 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     randomness::seed(seed);
     time::begin();
-    cirrus_machine::threads::simulate(time::of_blocking_work);
+    let is_steady = arguments.timing.is_some();
+    cirrus_machine::threads::simulate(if is_steady { time::of_steady_work } else { time::of_blocking_work });
     let prints = std::env::var_os(campaign::TRACE).is_some();
     if !prints {
         campaign::limit_processor_time(arguments.seconds)?;
     }
     let observer = Observer::install(prints, arguments.raft)?;
+    if let Some(scenario) = arguments.timing {
+        return campaign::print_result(seed, &timing::run(scenario, seed, &observer), &observer);
+    }
     let only = arguments.faults.map(|faults| faults.into_iter().collect::<BTreeSet<usize>>());
     let last_wanted = only.as_ref().and_then(BTreeSet::last).copied();
     let outcome = world::run(&Plan { seed, lasts, only }, &observer)?;

@@ -30,6 +30,8 @@ struct State {
     dice: Dice,
     /// The longest usual delay, in microseconds.
     delay_max_us: u64,
+    /// Whether one message in a hundred takes up to twenty times as long as usual.
+    has_spikes: bool,
     /// Replaces the usual delay while the network is slow.
     slow_max_us: Option<u64>,
     hosts: BTreeMap<String, (usize, Presence)>,
@@ -67,12 +69,20 @@ impl Network {
         let state = State {
             dice,
             delay_max_us,
+            has_spikes: true,
             slow_max_us: None,
             hosts: BTreeMap::new(),
             cuts: BTreeSet::new(),
             pipes: Vec::new(),
         };
         Network(Arc::new(Mutex::new(state)))
+    }
+
+    /// Returns a network in which no message takes longer than usual.
+    pub(crate) fn steady(dice: Dice) -> Network {
+        let network = Network::new(dice);
+        network.0.lock().has_spikes = false;
+        network
     }
 
     /// Makes a host reachable at an address.
@@ -133,7 +143,7 @@ impl Network {
     fn delay(&self) -> Duration {
         let mut state = self.0.lock();
         let most = state.slow_max_us.unwrap_or(state.delay_max_us);
-        let is_slow = state.dice.once_in(100);
+        let is_slow = state.has_spikes && state.dice.once_in(100);
         Duration::from_micros(state.dice.within(2_000..=if is_slow { most * 20 } else { most }))
     }
 

@@ -79,6 +79,11 @@ pub(crate) fn of_blocking_work() -> Duration {
     DISK_HANGS_UNTIL.get().saturating_sub(now()) + Duration::from_micros(rand::rng().random_range(0..=most_us))
 }
 
+/// Like [`of_blocking_work`], on a machine that is never overloaded. The promises about times assume such a machine.
+pub(crate) fn of_steady_work() -> Duration {
+    Duration::from_micros(rand::rng().random_range(100..=5_000))
+}
+
 /// Sets until when the disk of the host that runs next hangs.
 pub(crate) fn disk_hangs_until(until: Duration) {
     DISK_HANGS_UNTIL.set(until);

@@ -14,15 +14,13 @@ use cirrus_client::ClientConfig;
 use self::injection::{Condition, Later};
 use crate::disk::DISK_ERROR;
 use crate::faults::plan;
-use crate::host::{NodeHost, Process, Settings, Started, address};
+use crate::host::{CLIENTS, NodeHost, Process, STEP, Settings, Started, address};
 use crate::network::Network;
 use crate::observer::{self, Observer};
 use crate::randomness::Dice;
 use crate::scenario::{self, Progress};
 use crate::time;
 
-/// How long each host runs before the next one does. Messages take longer than that.
-const STEP: Duration = Duration::from_millis(2);
 /// How often the world looks at the nodes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a process that failed is down, until somebody or something starts it again.
@@ -36,9 +34,6 @@ const FAULTS_MIN: u64 = 5;
 const LONGEST: u32 = 10;
 /// How much longer the faults go on while the operator is not done.
 const OPERATOR_OVERTIME: Duration = Duration::from_secs(60);
-
-/// The number of the host with all clients.
-const CLIENTS: usize = 0;
 
 /// What a run should do.
 #[derive(Clone, Debug)]
@@ -209,16 +204,9 @@ impl World {
 
     fn step(&mut self) -> Result<()> {
         let now = time::now() + STEP;
-        for index in 0..self.nodes.len() {
-            let id = self.nodes[index].id;
-            if let Some(process) = self.nodes[index].process.as_ref().filter(|_| !self.paused.contains(&id)) {
-                self.observer.run_as(id);
-                time::disk_hangs_until(self.nodes[index].disk.hangs_until());
-                process.run(now, self.jumping.remove(&id));
-            }
+        for host in self.nodes.iter().filter(|host| !self.paused.contains(&host.id)) {
+            host.run(now, self.jumping.remove(&host.id), &self.observer);
         }
-        self.observer.run_as(CLIENTS);
-        time::disk_hangs_until(Duration::ZERO);
         self.clients.run(now, false);
         time::set(now);
         self.crash_doomed();
@@ -242,6 +230,7 @@ impl World {
             let problem = match self.nodes[index].started() {
                 Started::Starting => continue,
                 Started::Failed(problem) => Some(problem),
+                Started::Stopped => Some("it stopped without being asked to".to_owned()),
                 Started::Runs(node) => {
                     for (shard_id, shard) in node.replication().shards() {
                         let view = shard.leader().borrow().clone();

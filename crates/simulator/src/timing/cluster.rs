@@ -1,0 +1,167 @@
+//! A healthy cluster of three simulated nodes with default settings, which a scenario drives step by step.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use cirrus_cluster::ClusterNode;
+use cirrus_tests::node_client::NodeClient;
+use tokio::sync::oneshot;
+
+use crate::host::{CLIENTS, NodeHost, Process, STEP, Settings, Started, address};
+use crate::network::Network;
+use crate::observer::{self, Observer};
+use crate::randomness::Dice;
+use crate::scenario::PATIENCE;
+use crate::time;
+
+/// The ids of the nodes.
+pub(super) const NODES: [usize; 3] = [1, 2, 3];
+
+/// The nodes, their network, and one host for all clients. Time passes only in the methods that wait.
+pub(super) struct Cluster {
+    network: Network,
+    observer: Observer,
+    nodes: Vec<NodeHost>,
+    paused: BTreeSet<usize>,
+    clients: Process,
+}
+
+impl Cluster {
+    /// Starts the nodes, and waits until they have settled.
+    pub(super) fn start(seed: u64, observer: &Observer) -> Result<Cluster> {
+        let mut cluster = Cluster {
+            network: Network::steady(Dice::new(seed, "network")),
+            observer: observer.clone(),
+            nodes: NODES.iter().map(|id| NodeHost::new(*id, seed, Settings::defaults())).collect(),
+            paused: BTreeSet::new(),
+            clients: Process::start()?,
+        };
+        cluster.start_again(&NODES)?;
+        Ok(cluster)
+    }
+
+    /// Starts nodes that are off. Waits until all nodes are ready, and each leads a data shard.
+    pub(super) fn start_again(&mut self, ids: &[usize]) -> Result<()> {
+        for id in ids {
+            self.nodes[id - 1].start(&self.network)?;
+        }
+        let has_settled = |cluster: &Cluster| {
+            let leaders: BTreeSet<usize> = (1..=3).filter_map(|shard_id| cluster.leader_of(shard_id).ok()).collect();
+            leaders.len() == 3 && NODES.iter().all(|id| cluster.not_ready(*id).is_none())
+        };
+        self.within(PATIENCE, "all nodes are ready, and each leads a shard", has_settled)
+    }
+
+    /// Returns a node, if it runs.
+    pub(super) fn node(&self, id: usize) -> Option<Arc<ClusterNode>> {
+        if let Started::Runs(node) = self.nodes[id - 1].started() { Some(node) } else { None }
+    }
+
+    /// Returns why a node is not ready, or `None` if it is.
+    pub(super) fn not_ready(&self, id: usize) -> Option<String> {
+        self.nodes[id - 1].not_ready()
+    }
+
+    pub(super) fn leader_of(&self, shard_id: u32) -> Result<usize> {
+        let leads = |node: Arc<ClusterNode>| node.replication().shard(shard_id).is_some_and(|shard| shard.leads());
+        let leader = NODES.into_iter().find(|id| self.node(*id).is_some_and(leads));
+        leader.with_context(|| format!("shard {shard_id} has no leader"))
+    }
+
+    /// Returns the sum of a counter over all nodes.
+    pub(super) fn counter(&self, name: &str) -> u64 {
+        self.observer.counter(name)
+    }
+
+    /// Returns a client that sends each request once, to this node, with this deadline.
+    pub(super) fn client(&mut self, id: usize, timeout: Duration) -> Result<NodeClient> {
+        let connector = self.network.connector(CLIENTS);
+        self.block_on(async move { NodeClient::with_connector(&address(id), timeout, connector) })?
+    }
+
+    /// Ends a node's process at once. Its machine refuses connections, or does not answer at all if it `loses_power`.
+    pub(super) fn kill(&mut self, id: usize, loses_power: bool) {
+        self.observer.line(&format!("node {id} ends"));
+        self.nodes[id - 1].crash(&self.network, loses_power);
+    }
+
+    /// Halts a node's process for the rest of the run. Its connections stay open.
+    pub(super) fn pause(&mut self, id: usize) {
+        self.observer.line(&format!("node {id} is paused"));
+        self.paused.insert(id);
+    }
+
+    /// Cuts a node off from the other nodes. Clients still reach it.
+    pub(super) fn isolate(&mut self, id: usize) {
+        self.observer.line(&format!("node {id} is cut off"));
+        let others = NODES.into_iter().filter(|other| *other != id);
+        self.network.cut(others.flat_map(|other| [(id, other), (other, id)]).collect());
+    }
+
+    /// Asks nodes to stop, all at the same time. Fails unless they all have within `bound`.
+    pub(super) fn stop(&mut self, ids: &[usize], bound: Duration) -> Result<()> {
+        ids.iter().for_each(|id| self.nodes[id - 1].terminate());
+        let are_off = |cluster: &Cluster| ids.iter().all(|id| cluster.nodes[id - 1].process.is_none());
+        self.within(bound, &format!("nodes {ids:?} have stopped"), are_off)
+    }
+
+    /// Runs a future on the clients' host, and lets time pass until it is done.
+    pub(super) fn block_on<T: 'static>(&mut self, future: impl Future<Output = T> + 'static) -> Result<T> {
+        let (sender, mut receiver) = oneshot::channel();
+        self.clients.spawn(async move { drop(sender.send(future.await)) });
+        let deadline = time::now() + PATIENCE;
+        loop {
+            self.step()?;
+            if let Ok(output) = receiver.try_recv() {
+                return Ok(output);
+            }
+            ensure!(time::now() < deadline, "a client is not done after {PATIENCE:?}");
+        }
+    }
+
+    /// Lets time pass.
+    pub(super) fn run_for(&mut self, duration: Duration) -> Result<()> {
+        self.block_on(async move { tokio::time::sleep(duration).await })
+    }
+
+    /// Lets time pass until the condition holds, and writes to the trace how long that took. Fails if it takes longer than `bound`.
+    pub(super) fn within(
+        &mut self,
+        bound: Duration,
+        what: &str,
+        mut holds: impl FnMut(&Cluster) -> bool,
+    ) -> Result<()> {
+        let began = time::now();
+        while !holds(self) {
+            ensure!(time::now() - began < bound, "waited {bound:?} until {what}");
+            self.step()?;
+        }
+        self.check(what, time::now() - began, bound)
+    }
+
+    /// Writes to the trace how long something took. Fails if that is longer than `bound`.
+    pub(super) fn check(&self, what: &str, took: Duration, bound: Duration) -> Result<()> {
+        self.observer.line(&format!("{took:?} of at most {bound:?} until {what}"));
+        ensure!(took <= bound, "it took {took:?} until {what}, and may take {bound:?}");
+        Ok(())
+    }
+
+    fn step(&mut self) -> Result<()> {
+        let now = time::now() + STEP;
+        for host in self.nodes.iter().filter(|host| !self.paused.contains(&host.id)) {
+            host.run(now, false, &self.observer);
+        }
+        self.clients.run(now, false);
+        time::set(now);
+        for id in NODES {
+            match self.nodes[id - 1].started() {
+                Started::Stopped => self.kill(id, false),
+                Started::Failed(problem) => bail!("node {id} cannot go on: {problem}"),
+                Started::Starting | Started::Runs(_) => {}
+            }
+        }
+        observer::failure().map_or(Ok(()), |failure| bail!("{failure}"))
+    }
+}

@@ -1,0 +1,221 @@
+//! Checks the promises about times: how soon a healthy cluster with default settings gets over a single fault.
+//!
+//! Real processes cannot show these, since their times depend on what else the machine is doing. Here, a disk operation takes up to 5 ms,
+//! a message 2 to 10 ms, and computing takes no time.
+
+mod cluster;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use cirrus_proto::Reason;
+use cirrus_proto::v1::ReadConsistency;
+use cirrus_tests::checker::{Verdict, check};
+use cirrus_tests::node_client::reason;
+use cirrus_tests::shards::keys_of_shard;
+use cirrus_tests::workload::{Access, Mix, Running, Workload};
+
+use self::cluster::{Cluster, NODES};
+use crate::observer::Observer;
+use crate::scenario::PATIENCE;
+use crate::time;
+use crate::world::Outcome;
+
+/// The shard that the clients use.
+const SHARD: u32 = 1;
+/// How long a shard may take no writes after its leader's process has ended. An election timeout would take at least a second.
+const ENDED_OUTAGE_MAX: Duration = Duration::from_millis(900);
+/// The same after its leader has become silent. That is enough for more elections if the votes were split, but a node that still waited
+/// for the old leader's answer would need 4 s.
+const SILENT_OUTAGE_MAX: Duration = Duration::from_millis(3000);
+/// The same while its leader stops.
+const HANDOVER_OUTAGE_MAX: Duration = Duration::from_millis(500);
+/// How long a node may take to stop. If it waited for the deadlines of its requests, it would take 5 s or more.
+const STOPS_WITHIN: Duration = Duration::from_secs(2);
+/// How long a node may take to report that it has lost the others.
+const REPORTS_WITHIN: Duration = Duration::from_secs(5);
+/// How much later than its deadline a refusal may reach the client.
+const REFUSAL_DELAY_MAX: Duration = Duration::from_millis(500);
+
+/// What happens to the cluster.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub(crate) enum Scenario {
+    /// A leader's process ends.
+    Kill,
+    /// A leader's machine loses power.
+    PowerCut,
+    /// A leader's process halts.
+    Pause,
+    /// A leader is cut off from the other nodes.
+    Partition,
+    /// Each node in turn stops, and starts again.
+    RollingRestart,
+    /// All nodes stop at the same time.
+    StopAll,
+    /// Two nodes die, and the third stops while requests wait there.
+    StopLast,
+    /// Two nodes die, and the third goes on.
+    Minority,
+    /// Nothing, for a minute.
+    Idle,
+}
+
+/// Runs a scenario to its end.
+pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome {
+    let ended = Cluster::start(seed, observer).and_then(|cluster| {
+        // The process ends after this run, so the nodes need not be dropped.
+        let cluster = Box::leak(Box::new(cluster));
+        match scenario {
+            Scenario::Kill => fail_over(cluster, ENDED_OUTAGE_MAX, |cluster, leader| cluster.kill(leader, false)),
+            Scenario::PowerCut => fail_over(cluster, SILENT_OUTAGE_MAX, |cluster, leader| cluster.kill(leader, true)),
+            Scenario::Pause => fail_over(cluster, SILENT_OUTAGE_MAX, Cluster::pause),
+            Scenario::Partition => partition(cluster),
+            Scenario::RollingRestart => rolling_restart(cluster),
+            Scenario::StopAll => stop_all(cluster),
+            Scenario::StopLast => stop_last(cluster),
+            Scenario::Minority => minority(cluster),
+            Scenario::Idle => idle(cluster),
+        }
+    });
+    Outcome { violation: ended.err().map(|violation| format!("{violation:#}")), ..Outcome::default() }
+}
+
+fn others(id: usize) -> Vec<usize> {
+    NODES.into_iter().filter(|other| *other != id).collect()
+}
+
+/// Returns keys of [`SHARD`] that begin with `name`.
+fn keys(cluster: &mut Cluster, name: &str, count: usize) -> Result<Vec<String>> {
+    let client = cluster.client(1, PATIENCE)?;
+    let status = cluster.block_on(async move { client.status().await })??;
+    Ok(keys_of_shard(&status, SHARD, name, count))
+}
+
+/// Starts clients that read and write through these nodes, without retries, and lets them work for a second.
+fn load(cluster: &mut Cluster, ids: &[usize]) -> Result<Running> {
+    let keys = keys(cluster, &format!("key{}", time::now().as_millis()), 16)?;
+    let nodes = ids.iter().map(|id| cluster.client(*id, Duration::from_secs(30))).collect::<Result<_>>()?;
+    let workload = Workload { clients: 8, keys, mix: Mix::GET_PUT, pause: Duration::from_millis(20) };
+    let running = cluster.block_on(async move { workload.start(Access::Nodes(nodes)) })?;
+    cluster.run_for(Duration::from_secs(1))?;
+    Ok(running)
+}
+
+/// Lets the clients work for `bound` and a second more. Fails if they ever had no write acknowledged for longer than `bound`.
+fn check_outage(cluster: &mut Cluster, running: Running, bound: Duration) -> Result<()> {
+    cluster.run_for(bound + Duration::from_secs(1))?;
+    let (ended, history) = cluster.block_on(async move {
+        let ended = running.recorder().elapsed();
+        running.stop().await.map(|recorder| (ended, recorder.history()))
+    })??;
+    let writes = history.values().flatten().filter(|event| event.is_acknowledged_write());
+    let mut moments: Vec<Duration> = writes.map(|event| event.ended).chain([ended]).collect();
+    moments.sort_unstable();
+    let outage = moments.windows(2).map(|pair| pair[1] - pair[0]).max().context("no write was acknowledged")?;
+    cluster.check("writes resume", outage, bound)?;
+    ensure!(matches!(check(&history), Verdict::Linearizable), "the history is not linearizable");
+    Ok(())
+}
+
+fn fail_over(cluster: &mut Cluster, bound: Duration, fault: impl FnOnce(&mut Cluster, usize)) -> Result<()> {
+    let leader = cluster.leader_of(SHARD)?;
+    let running = load(cluster, &others(leader))?;
+    fault(cluster, leader);
+    check_outage(cluster, running, bound)
+}
+
+fn partition(cluster: &mut Cluster) -> Result<()> {
+    let leader = cluster.leader_of(SHARD)?;
+    fail_over(cluster, SILENT_OUTAGE_MAX, Cluster::isolate)?;
+    check_refuses_in_time(cluster, leader)
+}
+
+/// Checks that a node without a majority answers a write and a read with an error, by their deadline.
+fn check_refuses_in_time(cluster: &mut Cluster, id: usize) -> Result<()> {
+    let deadline = Duration::from_secs(3);
+    let (client, began) = (cluster.client(id, deadline)?, time::now());
+    let (put, get) = cluster.block_on(async move {
+        tokio::join!(client.put("key", "never"), client.get("key", ReadConsistency::Linearizable))
+    })?;
+    ensure!(put.is_err() && get.is_err(), "a minority answered: {put:?}, {get:?}");
+    cluster.check("a minority refuses", time::now() - began, deadline + REFUSAL_DELAY_MAX)
+}
+
+fn rolling_restart(cluster: &mut Cluster) -> Result<()> {
+    for id in NODES {
+        let running = load(cluster, &others(id))?;
+        let early_elections = cluster.counter("cirrus_early_elections_total");
+        cluster.stop(&[id], STOPS_WITHIN)?;
+        check_outage(cluster, running, HANDOVER_OUTAGE_MAX)?;
+        let has_handed_over = cluster.counter("cirrus_early_elections_total") == early_elections;
+        ensure!(has_handed_over, "node {id} still led a shard when its process ended");
+        cluster.start_again(&[id])?;
+    }
+    // Clients of the stopping node itself must not delay it either.
+    let _running = load(cluster, &NODES)?;
+    cluster.stop(&[cluster.leader_of(SHARD)?], STOPS_WITHIN)
+}
+
+fn stop_all(cluster: &mut Cluster) -> Result<()> {
+    let _running = load(cluster, &NODES)?;
+    cluster.stop(&NODES, STOPS_WITHIN)
+}
+
+fn stop_last(cluster: &mut Cluster) -> Result<()> {
+    let last = cluster.leader_of(SHARD)?;
+    let _running = load(cluster, &[last])?;
+    others(last).into_iter().for_each(|id| cluster.kill(id, false));
+    cluster.run_for(Duration::from_millis(200))?;
+    cluster.stop(&[last], STOPS_WITHIN)
+}
+
+fn minority(cluster: &mut Cluster) -> Result<()> {
+    // Each node leads one shard, so the survivor led one and followed in the others.
+    for survivor in [1, 2] {
+        others(survivor).into_iter().for_each(|id| cluster.kill(id, false));
+        let killed = time::now();
+        check_refuses_in_time(cluster, survivor)?;
+        let has_noticed =
+            |cluster: &Cluster| cluster.not_ready(survivor).is_some_and(|why| why.starts_with("no shard has a leader"));
+        cluster.within(PATIENCE, "the survivor has no leaders", has_noticed)?;
+        cluster.check("the survivor says that it is alone", time::now() - killed, REPORTS_WITHIN)?;
+
+        // From now on, requests fail long before their deadline, because the node does not wait for dead nodes.
+        let (client, began) = (cluster.client(survivor, Duration::from_secs(60))?, time::now());
+        cluster.block_on(async move {
+            for key in 0..12 {
+                let refused =
+                    client.put(&format!("key-{key}"), "value").await.err().context("a minority took a write")?;
+                ensure!(reason(&refused) == Some(Reason::NoLeader), "{refused:?}");
+            }
+            Ok(())
+        })??;
+        cluster.check("twelve writes are refused", time::now() - began, Duration::from_secs(2))?;
+        cluster.start_again(&others(survivor))?;
+    }
+    Ok(())
+}
+
+fn idle(cluster: &mut Cluster) -> Result<()> {
+    let all_sleep = |cluster: &Cluster| {
+        let sleeps =
+            |id| cluster.node(id).is_some_and(|node| node.replication().shards().values().all(|it| it.is_asleep()));
+        NODES.into_iter().all(sleeps)
+    };
+    cluster.within(Duration::from_secs(10), "all replicas sleep", all_sleep)?;
+    // A refused pre-vote changes no term, so only the requests show a sleeping follower whose timer still runs.
+    let vote_requests = cluster.counter("cirrus_vote_requests_total");
+    ensure!(vote_requests > 0, "the first elections were not counted");
+    cluster.run_for(Duration::from_secs(60))?;
+    let since = cluster.counter("cirrus_vote_requests_total") - vote_requests;
+    ensure!(since == 0, "idle replicas asked for {since} votes");
+    cluster.within(Duration::from_secs(5), "all replicas still sleep", all_sleep)?;
+
+    // The followers of a sleeping leader notice its silence as soon as those of one that is awake.
+    let (leader, key) = (cluster.leader_of(SHARD)?, keys(cluster, "key", 1)?.concat());
+    let client = cluster.client(others(leader)[0], PATIENCE)?;
+    cluster.pause(leader);
+    let began = time::now();
+    cluster.block_on(async move { while client.put(&key, "value").await.is_err() {} })?;
+    cluster.check("a sleeping shard has replaced its silent leader", time::now() - began, SILENT_OUTAGE_MAX)
+}

@@ -1,0 +1,64 @@
+//! The promises about times. `src/timing` has the scenarios and their bounds. Each run needs a process of its own.
+#![allow(clippy::unwrap_used)]
+
+use std::process::Command;
+
+use cirrus_tests::tier::size;
+
+/// Runs a scenario with a few seeds. They are always the same: any bound is exceeded if the votes are split often enough.
+fn holds(scenario: &str) {
+    for seed in 1..=size(2, 10) {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_cirrus-simulate"));
+        let output = command.args(["--timing", scenario, "--seed", &seed.to_string()]).output().unwrap();
+        let (trace, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{trace}{errors}To repeat it: ./scripts/simulate --timing {scenario} --seed {seed}"
+        );
+    }
+}
+
+#[test]
+fn a_killed_leader_is_replaced_without_waiting_for_a_timeout() {
+    holds("kill");
+}
+
+#[test]
+fn a_leader_without_power_is_replaced_within_seconds() {
+    holds("power-cut");
+}
+
+#[test]
+fn nobody_keeps_waiting_for_a_paused_leader() {
+    holds("pause");
+}
+
+#[test]
+fn a_leader_that_is_cut_off_is_replaced_and_refuses_in_time() {
+    holds("partition");
+}
+
+#[test]
+fn a_node_that_stops_hands_over_first_and_writes_barely_pause() {
+    holds("rolling-restart");
+}
+
+#[test]
+fn all_nodes_stop_together_without_delay() {
+    holds("stop-all");
+}
+
+#[test]
+fn the_last_of_three_nodes_stops_without_delay() {
+    holds("stop-last");
+}
+
+#[test]
+fn a_survivor_says_within_seconds_that_it_is_alone_and_then_refuses_at_once() {
+    holds("minority");
+}
+
+#[test]
+fn idle_shards_sleep_without_elections_and_still_replace_a_silent_leader() {
+    holds("idle");
+}
