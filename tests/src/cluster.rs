@@ -8,33 +8,33 @@ mod changes;
 mod faults;
 mod observed;
 mod security;
+mod timeouts;
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Seek as _, SeekFrom};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use cirrus_client::{Client, ClientConfig};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use rand::Rng as _;
 use tempfile::TempDir;
 
 use crate::network::Network;
 use crate::node_client::NodeClient;
+use crate::ports::reserve_ports;
 
 pub use self::faults::Fault;
+pub use self::timeouts::Timeouts;
 
 /// Maximum time that a node may take to stop.
 const STOPPED_WITHIN: Duration = Duration::from_secs(60);
 /// Timeout of requests by the clients that [`TestCluster::node`] returns.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Ports for the nodes. They are below the range that Linux uses for outgoing connections.
-pub(crate) const PORTS: std::ops::Range<u16> = 15_000..32_000;
 
 /// Options of a test cluster.
 #[derive(Clone, Debug)]
@@ -58,6 +58,15 @@ pub struct ClusterOptions {
     pub secure: bool,
     /// Whether the nodes encrypt users' data. `CIRRUS_TEST_ENCRYPTED` makes this the default.
     pub encrypted: bool,
+    /// How long nodes and clients wait for each other.
+    pub timeouts: Timeouts,
+}
+
+impl ClusterOptions {
+    /// Returns the options for a test of failover: three nodes with this many shards, and with the timeouts of production.
+    pub fn failover(shards: u32) -> ClusterOptions {
+        ClusterOptions { shards, timeouts: Timeouts::Production, ..ClusterOptions::default() }
+    }
 }
 
 impl Default for ClusterOptions {
@@ -72,6 +81,7 @@ impl Default for ClusterOptions {
             environment: Vec::new(),
             secure: false,
             encrypted: std::env::var_os("CIRRUS_TEST_ENCRYPTED").is_some(),
+            timeouts: Timeouts::Patient,
         }
     }
 }
@@ -152,6 +162,11 @@ impl TestCluster {
         }
     }
 
+    /// Starts one node with four shards. That is enough for a test in which no request needs to pass between nodes.
+    pub async fn one_node() -> Result<TestCluster> {
+        TestCluster::start(ClusterOptions { nodes: 1, ..ClusterOptions::default() }).await
+    }
+
     /// Starts three nodes with default options.
     pub async fn three_nodes() -> Result<TestCluster> {
         TestCluster::start(ClusterOptions::default()).await
@@ -211,7 +226,7 @@ impl TestCluster {
             .stderr(log);
         command.args(["--shards", &self.options.shards.to_string()]);
         command.args(["--expect", &everyone.len().to_string(), "--join", &everyone.join(",")]);
-        command.envs(self.options.environment.clone());
+        command.envs(self.options.timeouts.of_nodes()?.iter().copied()).envs(self.options.environment.clone());
         if self.options.faults {
             command.envs(faults::environment(&node.directory)?);
         }
@@ -444,25 +459,6 @@ impl Drop for TestCluster {
             self.keep_logs();
         }
     }
-}
-
-/// Reserves a TCP port, if it is free. The UDP socket is the reservation: other tests skip a port that they cannot bind for UDP. The nodes
-/// themselves do not use UDP.
-pub(crate) fn reserve_port(port: u16) -> Option<UdpSocket> {
-    let address = (Ipv4Addr::LOCALHOST, port);
-    UdpSocket::bind(address).ok().filter(|_| TcpListener::bind(address).is_ok())
-}
-
-/// Returns two addresses on free TCP ports, and the sockets that reserve them.
-fn reserve_ports() -> Result<([SocketAddr; 2], Vec<UdpSocket>)> {
-    let mut reserved = Vec::new();
-    for _ in 0..10_000 {
-        reserved.extend(reserve_port(rand::rng().random_range(PORTS)));
-        if let [first, second] = &reserved[..] {
-            return Ok(([first.local_addr()?, second.local_addr()?], reserved));
-        }
-    }
-    bail!("no free ports in {PORTS:?}")
 }
 
 fn end_of(path: &Path, bytes: u64) -> std::io::Result<String> {

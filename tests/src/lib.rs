@@ -36,6 +36,7 @@ pub mod object_store;
 pub mod outcome;
 pub mod pages;
 pub mod placement;
+mod ports;
 pub mod python;
 pub mod replicas;
 pub mod secure_setup;

@@ -57,7 +57,7 @@ impl NodeClient {
     pub fn with_connector(address: &str, timeout: Duration, connector: Connector) -> Result<NodeClient> {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).context("a node's address")?;
         let endpoint = endpoint
-            .connect_timeout(Duration::from_secs(1))
+            .connect_timeout(Duration::from_secs(10))
             // A paused node keeps its connections open. Without this setting, requests to it would pile up.
             .keep_alive_while_idle(true)
             .http2_keep_alive_interval(Duration::from_secs(2))

@@ -10,9 +10,10 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::cluster::{PORTS, cirrus_binary, reserve_port};
+use crate::cluster::cirrus_binary;
 use crate::command_line::CommandLine;
 use crate::loose_node::LooseNode;
+use crate::ports::{PORTS, reserve_port};
 use crate::wait::{PATIENCE, eventually};
 
 /// Three nodes with TLS and roles, and two shards. Dropping this value kills them.

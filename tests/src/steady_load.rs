@@ -9,6 +9,7 @@ use crate::checker::assert_linearizable;
 use crate::cluster::TestCluster;
 use crate::history::{Event, History};
 use crate::shards::shard_of;
+use crate::tier::size;
 use crate::workload::{Access, COUNTER_LIBRARY, Mix, Running, Workload};
 
 /// The running clients.
@@ -24,18 +25,19 @@ impl SteadyLoad {
     pub async fn start(cluster: &TestCluster) -> Result<SteadyLoad> {
         let client = cluster.client(true).await?;
         client.upload_library("counter", COUNTER_LIBRARY).await?;
-        let keys: Vec<String> = (0..256).map(|number| format!("key-{number}")).collect();
+        let keys: Vec<String> = (0..size(64, 256)).map(|number| format!("key-{number}")).collect();
         // The pause leaves the processors to other tests. `CIRRUS_TEST_PAUSE_MS` changes it, for measurements.
         let pause = Duration::from_millis(std::env::var("CIRRUS_TEST_PAUSE_MS").map_or(Ok(150), |text| text.parse())?);
-        let running = Workload { clients: 64, keys: keys.clone(), mix: Mix { lease_get: 3, ..Mix::ALL }, pause }
-            .start(Access::Client(client));
-        running.wait_for_operations(1000).await?;
+        let running =
+            Workload { clients: size(16, 64), keys: keys.clone(), mix: Mix { lease_get: 3, ..Mix::ALL }, pause }
+                .start(Access::Client(client));
+        running.wait_for_operations(size(100, 1000)).await?;
         Ok(SteadyLoad { keys, quiet_p99: p99(&running.recorder().history()), running })
     }
 
     /// Waits until every client has made some more operations, on average.
     pub async fn goes_on(&self) -> Result<()> {
-        self.running.wait_for_operations(300).await
+        self.running.wait_for_operations(size(75, 300)).await
     }
 
     /// Stops the clients. Checks that no request failed and that nothing was lost. Prints times, which no test depends on.

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use cirrus_client::{Client, ClientError};
 use cirrus_proto::v1::compare::{Operator, Target};
 use cirrus_proto::v1::transact_operation::Operation as Step;
@@ -125,6 +125,15 @@ impl Running {
             Ok(())
         })
         .await
+    }
+
+    /// Waits for [`Recorder::first_write_after`], and returns it.
+    ///
+    /// # Errors
+    /// After [`PATIENCE`](crate::wait::PATIENCE).
+    pub async fn wait_for_write_after(&self, from: Duration, on: impl Fn(&str) -> bool) -> Result<Duration> {
+        eventually("writes resume", async || self.recorder.first_write_after(from, &on).context("none is acknowledged"))
+            .await
     }
 
     /// Lets every client finish its operation.

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::task::JoinHandle;
 
 use crate::cluster::TestCluster;
+use crate::tier::size;
 use crate::wait::eventually;
 
 /// The running clients.
@@ -36,6 +38,10 @@ impl Writers {
                     write(client, made * clients + client).await?;
                     made += 1;
                     acknowledged.fetch_add(1, Ordering::Relaxed);
+                    // Without a pause, the writers would use all processors while a test waits for an election or a restart.
+                    if let Some(pause) = size(Some(Duration::from_millis(20)), None) {
+                        tokio::time::sleep(pause).await;
+                    }
                 }
                 anyhow::Ok(made)
             })

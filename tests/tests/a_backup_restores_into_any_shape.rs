@@ -9,8 +9,10 @@ use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::check_replicated;
 use cirrus_tests::replicas::verify;
 use cirrus_tests::sql::{database, integer, statement};
+use cirrus_tests::tier::seeded;
 use cirrus_tests::wait::eventually;
 use cirrus_tests::writers::Writers;
+use rand::Rng as _;
 
 /// Stores some of everything.
 pub(crate) async fn fill(cluster: &TestCluster, client: &Client) -> Result<()> {
@@ -149,10 +151,11 @@ async fn a_flipped_byte_in_any_file_is_found_and_refused() -> TestResult {
     let (new, _) = TestCluster::with_shape(1, 2).await?;
     let (cirrus, empty, files) = (new.command_line(), new.contents().await?, files_below(url.as_ref())?);
     assert!(files.len() >= 8, "{files:?}");
+    let mut random = seeded("flips");
     for path in files {
         let (whole, name) = (std::fs::read(&path)?, path.strip_prefix(&url)?.to_string_lossy());
         let mut flipped = whole.clone();
-        flipped[rand::random_range(0..whole.len())] ^= 1 << rand::random_range(0..8);
+        flipped[random.random_range(0..whole.len())] ^= 1 << random.random_range(0..8);
         std::fs::write(&path, flipped)?;
         let verified = cirrus.run(&["backup", "verify", &url]).await?;
         assert!(verified.code != 0 && format!("{verified:?}").contains(&*name), "{name}: {verified:?}");

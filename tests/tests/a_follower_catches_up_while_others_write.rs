@@ -21,6 +21,7 @@ const LARGE_VALUES: usize = 200;
 const VALUE_BYTES: usize = 1_000_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: large data"]
 async fn a_follower_that_was_down_catches_up_under_constant_writes() -> TestResult {
     let options = ClusterOptions { shards: 1, config: SHORT_LOG.to_owned(), ..ClusterOptions::default() };
     let mut cluster = TestCluster::start(options).await?;

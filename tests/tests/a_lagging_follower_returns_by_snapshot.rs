@@ -6,10 +6,10 @@ use cirrus_proto::v1::ReadConsistency;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::shards::shard_status;
+use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
 use futures::{StreamExt as _, TryStreamExt as _};
 
-const KEYS: usize = 3000;
 /// The log is so short that it is purged many times during the writes below.
 const SMALL_LOG: &str = "
 [replication]
@@ -19,8 +19,10 @@ keep_log_entries = 50
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_was_down_past_the_purge_catches_up() -> TestResult {
+    let keys: usize = size(600, 3000);
     let options = ClusterOptions { shards: 1, config: SMALL_LOG.to_owned(), ..ClusterOptions::default() };
     let mut cluster = TestCluster::start(options).await?;
+    cluster.wait_spread().await?;
     let leader = cluster.leader_of_shard(1).await?;
     let follower = cluster.node_ids().into_iter().find(|&node_id| node_id != leader).unwrap();
     let writer = cluster.node(leader)?;
@@ -30,16 +32,25 @@ async fn a_follower_that_was_down_past_the_purge_catches_up() -> TestResult {
 
     // Writes only a few values at a time, to get many log entries instead of a few large batches.
     let value = |number: usize| format!("{number}-{}", "v".repeat(200));
-    futures::stream::iter(0..KEYS)
+    futures::stream::iter(0..keys)
         .map(|number| {
             let writer = writer.clone();
             async move { writer.put(&format!("key-{number}"), value(number)).await }
         })
-        .buffer_unordered(4)
+        .buffer_unordered(size(1, 4))
         .try_collect::<Vec<_>>()
         .await?;
+    let mut longest = 0.0;
+    eventually("the leader has purged its log", async || {
+        writer.put("filler", "x").await?;
+        let bytes = cluster.metric(leader, "cirrus_shard_log_bytes").await?;
+        longest = bytes.max(longest);
+        ensure!(bytes < longest, "it has grown to {bytes} bytes");
+        Ok(())
+    })
+    .await?;
     let last_log_index = shard_status(&writer.status().await?, 1)?.last_log_index;
-    assert!(last_log_index > 500, "{KEYS} writes made only {last_log_index} log entries: too few for a purge");
+    assert!(last_log_index > 500, "{keys} writes made only {last_log_index} log entries: too few for a purge");
 
     cluster.restart(follower).await?;
     let node = cluster.node(follower)?;
@@ -53,7 +64,7 @@ async fn a_follower_that_was_down_past_the_purge_catches_up() -> TestResult {
     assert!(installed >= 1.0, "the follower caught up without a snapshot: the log was not purged");
 
     // A node answers stale reads from its own replica.
-    for number in 0..KEYS {
+    for number in 0..keys {
         let found = node.get(&format!("key-{number}"), ReadConsistency::Stale).await?;
         assert!(found.value == value(number), "key-{number} is {found:?} on the follower");
     }

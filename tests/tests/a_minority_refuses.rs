@@ -11,9 +11,8 @@ use cirrus_tests::node_client::{NodeClient, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
 
-/// Deadline for the requests to the node. The node must answer within this time; `ANSWER_WITHIN` adds some time for a busy machine.
+/// Deadline for the requests that the node must refuse. That it answers by then is tested in the simulator.
 const DEADLINE: Duration = Duration::from_secs(3);
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// Whether a node without a majority may answer a request with this error.
 fn refuses_as_it_should(status: &tonic::Status) -> bool {
@@ -26,6 +25,7 @@ fn refuses_as_it_should(status: &tonic::Status) -> bool {
 }
 
 async fn assert_refuses(node: &NodeClient, key: &str) -> Result<()> {
+    let node = NodeClient::new(&node.address, DEADLINE)?;
     let started = Instant::now();
     let (put, read) = tokio::join!(node.put(key, "never"), node.get(key, ReadConsistency::Linearizable));
     let took = started.elapsed();
@@ -38,7 +38,6 @@ async fn assert_refuses(node: &NodeClient, key: &str) -> Result<()> {
         read.code(),
         read.message()
     );
-    ensure!(took < ANSWER_WITHIN, "the refusal took {took:?}");
     ensure!(refuses_as_it_should(&put), "the put failed with {put:?}");
     ensure!(refuses_as_it_should(&read), "the read failed with {read:?}");
     Ok(())
@@ -46,7 +45,7 @@ async fn assert_refuses(node: &NodeClient, key: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_survivor_of_three_serves_stale_reads_only() -> TestResult {
-    let mut cluster = TestCluster::start(ClusterOptions { shards: 1, ..ClusterOptions::default() }).await?;
+    let mut cluster = TestCluster::start(ClusterOptions::failover(1)).await?;
     cluster.node(1)?.put("kept", "value").await?;
     // The survivor is a follower in the first round and the leader in the second, because the two refuse requests for different reasons.
     for leader_survives in [false, true] {
@@ -55,7 +54,7 @@ async fn one_survivor_of_three_serves_stale_reads_only() -> TestResult {
             true => leader,
             false => cluster.node_ids().into_iter().find(|&node_id| node_id != leader).unwrap(),
         };
-        let node = NodeClient::new(&cluster.endpoint(survivor)?, DEADLINE)?;
+        let node = cluster.node(survivor)?;
         eventually("the survivor-to-be has the value", async || {
             let found = node.get("kept", ReadConsistency::Stale).await?;
             ensure!(found.value == "value", "found {found:?}");
@@ -85,10 +84,10 @@ async fn one_survivor_of_three_serves_stale_reads_only() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_cut_off_refuses_while_the_others_go_on() -> TestResult {
-    let options = ClusterOptions { shards: 1, network: true, ..ClusterOptions::default() };
+    let options = ClusterOptions { network: true, ..ClusterOptions::failover(1) };
     let cluster = TestCluster::start(options).await?;
     let leader = cluster.leader_of_shard(1).await?;
-    let cut_off = NodeClient::new(&cluster.endpoint(leader)?, DEADLINE)?;
+    let cut_off = cluster.node(leader)?;
     cut_off.put("split", "before").await?;
 
     cluster.network()?.isolate(leader);

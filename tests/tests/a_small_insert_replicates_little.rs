@@ -103,6 +103,7 @@ async fn appended(cluster: &TestCluster) -> Result<Vec<f64>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: large data"]
 async fn in_a_database_of_ten_megabytes() -> TestResult {
     let cluster = TestCluster::start(ClusterOptions { shards: 1, ..ClusterOptions::default() }).await?;
     for kind in &KINDS {

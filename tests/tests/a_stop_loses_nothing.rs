@@ -1,5 +1,5 @@
-//! A node that receives SIGTERM hands over the leadership of its shards, answers the requests that are still running, and exits within a
-//! second or two. No request is lost, and none has an unknown outcome.
+//! A node that receives SIGTERM hands over the leadership of its shards, answers the requests that are still running, and exits. No
+//! request is lost, and none has an unknown outcome. How soon it exits is tested in the simulator (crates/simulator/tests/timing.rs).
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -12,13 +12,11 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::node_client::{NodeClient, certainly_refused, reason};
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
 use cirrus_tests::writers::Writers;
 use tokio::task::JoinHandle;
 
-/// Maximum time that a node may take to stop. On two busy processors it took 0.6 to 1.2 s. If the node forgot the shards' leaders before it
-/// had answered all requests, it would have to wait for the requests' deadlines, which takes 5 s or more.
-const STOPS_WITHIN: Duration = Duration::from_secs(4);
 /// Number of clients that use each node.
 const PINNED: u64 = 4;
 /// Number of keys. They are spread over all shards.
@@ -49,7 +47,7 @@ pub(crate) fn pinned(node: NodeClient, client: u64, ends: Arc<AtomicBool>) -> Jo
                 }
                 Err(status) => found.unknown.push(format!("{status:?}")),
             }
-            tokio::time::sleep(Duration::from_millis(4)).await;
+            tokio::time::sleep(Duration::from_millis(size(40, 4))).await;
         }
         found
     })
@@ -91,8 +89,6 @@ async fn clients_of_that_node_alone_know_what_became_of_each_request() -> TestRe
         let value = cluster.node(1)?.increment(&key, 0, None).await?;
         assert_eq!(value, times, "{key}: what was acknowledged took effect, and nothing else");
     }
-    // The test uses the median, since a disk that stalls delays one stop, but not all.
-    assert!(took[took.len() / 2] < STOPS_WITHIN, "the stops took {took:?}");
     Ok(())
 }
 
@@ -109,17 +105,16 @@ async fn a_rolling_restart_fails_no_request() -> TestResult {
                 let (client, key) = (client.clone(), format!("{name}-{}", number as u64 % KEYS));
                 async move {
                     client.increment(key, 1).await.with_context(|| format!("increment {number} of client {of}"))?;
-                    tokio::time::sleep(Duration::from_millis(2)).await;
                     Ok(())
                 }
             }
         });
         for node_id in [1, 2, 3] {
-            writers.wait_for(200).await?;
+            writers.wait_for(size(50, 200)).await?;
             let told = Instant::now();
             assert!(cluster.stop(node_id).await?.success());
             eprintln!("node {node_id} stopped in {:?}", told.elapsed());
-            writers.wait_for(200).await?;
+            writers.wait_for(size(50, 200)).await?;
             cluster.start_again(node_id)?;
             cluster.wait_ready().await?;
         }
@@ -143,7 +138,7 @@ fn hopeful(node: &NodeClient, count: u64) -> Vec<JoinHandle<Result<(), tonic::St
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_of_three_nodes_stops_without_delay() -> TestResult {
+async fn the_last_of_three_nodes_answers_every_request_before_it_stops() -> TestResult {
     let mut cluster = TestCluster::three_nodes().await?;
     let last = cluster.leader_of_shard(1).await?;
     let others: Vec<u64> = cluster.node_ids().into_iter().filter(|&node_id| node_id != last).collect();
@@ -164,7 +159,6 @@ async fn the_last_of_three_nodes_stops_without_delay() -> TestResult {
     assert!(cluster.stop(last).await?.success());
     let took = told.elapsed();
     eprintln!("the last node stopped in {took:?}");
-    assert!(took < STOPS_WITHIN, "it took {took:?}");
     for put in hopeful {
         let refused = put.await?.expect_err("a single node of three took a write");
         assert!(Failure::from_status(&refused).is_some(), "not answered by the node: {refused:?}");
@@ -173,7 +167,7 @@ async fn the_last_of_three_nodes_stops_without_delay() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_nodes_stop_together_without_delay() -> TestResult {
+async fn all_nodes_stop_together_and_lose_nothing() -> TestResult {
     let mut cluster = TestCluster::three_nodes().await?;
     let ends = Arc::new(AtomicBool::new(false));
     let mut clients = Vec::new();
@@ -184,7 +178,6 @@ async fn all_nodes_stop_together_without_delay() -> TestResult {
     let took = cluster.stop_all().await?;
     eprintln!("three nodes stopped in {took:?}");
     ends.store(true, Ordering::Relaxed);
-    assert!(took < STOPS_WITHIN, "it took {took:?}");
     for node_id in cluster.node_ids() {
         cluster.start_again(node_id)?;
     }

@@ -1,4 +1,5 @@
-//! If two of three nodes are dead, the third reports this within seconds, in its health checks, its status and its answers to clients.
+//! If two of three nodes are dead, the third reports this in its health checks, its status and its answers to clients. How soon it does is
+//! tested in the simulator (crates/simulator/tests/timing.rs).
 #![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, Instant};
@@ -9,14 +10,10 @@ use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::command_line::CommandLine;
 use cirrus_tests::node_client::{NodeClient, reason};
 use cirrus_tests::outcome::TestResult;
-use cirrus_tests::wait::{eventually, within};
+use cirrus_tests::wait::eventually;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
-
-/// Maximum time until the node reports that it has lost the others. It is long enough for a machine that is busy with other tests; the test
-/// prints the actual time.
-const TOLD_WITHIN: Duration = Duration::from_secs(20);
 
 async fn health(address: &str) -> Result<ServingStatus> {
     let channel = tonic::transport::Endpoint::from_shared(format!("http://{address}"))?.connect().await?;
@@ -25,7 +22,7 @@ async fn health(address: &str) -> Result<ServingStatus> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whether_it_followed_or_led() -> TestResult {
-    let mut cluster = TestCluster::start(ClusterOptions { shards: 3, ..ClusterOptions::default() }).await?;
+    let mut cluster = TestCluster::start(ClusterOptions::failover(3)).await?;
     // Each node leads one of the shards 1 to 3, so the surviving node led one shard and followed in two.
     cluster.wait_spread().await?;
     for survivor in [1, 2] {
@@ -35,7 +32,7 @@ async fn whether_it_followed_or_led() -> TestResult {
         }
         let since = Instant::now();
         let expected = format!("not ready: no shard has a leader: nodes {} and {} are not reached\n", dead[0], dead[1]);
-        within(TOLD_WITHIN, "the survivor is not ready, and says why", async || {
+        eventually("the survivor is not ready, and says why", async || {
             let (code, text) = cluster.http_get(survivor, "/readyz").await?;
             ensure!((code, &text) == (503, &expected), "/readyz answers {code} {text}");
             Ok(())
@@ -43,7 +40,7 @@ async fn whether_it_followed_or_led() -> TestResult {
         .await?;
         eprintln!("node {survivor} said so after {:?}", since.elapsed());
         assert_eq!(cluster.http_get(survivor, "/livez").await?.0, 200, "a restart would not help");
-        within(TOLD_WITHIN, "gRPC's health service agrees", async || {
+        eventually("gRPC's health service agrees", async || {
             let status = health(&cluster.endpoint(survivor)?).await?;
             ensure!(status == ServingStatus::NotServing, "it says {status:?}");
             Ok(())
@@ -57,15 +54,11 @@ async fn whether_it_followed_or_led() -> TestResult {
             assert_ne!(shard["role"], "leader", "{shard}");
         }
 
-        // Requests fail long before their deadline, because the node does not wait for dead nodes.
         let client = NodeClient::new(&cluster.endpoint(survivor)?, Duration::from_secs(60))?;
-        let asked = Instant::now();
         for key in 0..12 {
             let refused = client.put(&format!("key-{key}"), "value").await.expect_err("one node of three took a write");
             assert_eq!(reason(&refused), Some(Reason::NoLeader), "{refused:?}");
         }
-        let took = asked.elapsed();
-        assert!(took < Duration::from_secs(10), "12 refusals took {took:?}");
 
         cluster.start_again(dead[0])?;
         let since = Instant::now();
@@ -86,7 +79,7 @@ async fn whether_it_followed_or_led() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn and_verifying_replicas_ends_whatever_is_dead() -> TestResult {
-    let mut cluster = TestCluster::start(ClusterOptions { shards: 3, ..ClusterOptions::default() }).await?;
+    let mut cluster = TestCluster::start(ClusterOptions::failover(3)).await?;
     let people = CommandLine::at(cluster.endpoint(1)?);
     cluster.pause(2)?;
     for (what, paused) in [("one stands still", true), ("two are dead", false)] {
@@ -99,7 +92,7 @@ async fn and_verifying_replicas_ends_whatever_is_dead() -> TestResult {
         let took = began.elapsed();
         eprintln!("{what}: verify took {took:?} and ended with {}: {}{}", run.code, run.output, run.errors);
         assert_eq!(run.code, 2, "{run:?}");
-        assert!(took < Duration::from_secs(10), "{what}: it took {took:?}");
+        assert!(took < Duration::from_secs(30), "{what}: it took {took:?}, ten times its timeout");
     }
     Ok(())
 }

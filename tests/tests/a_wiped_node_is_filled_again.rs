@@ -9,6 +9,7 @@ use cirrus_client::Client;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::check_replicated;
+use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
 use cirrus_tests::writers::Writers;
 
@@ -40,10 +41,10 @@ async fn each_node_in_turn_loses_its_disk_while_clients_write() -> TestResult {
     });
     // Each node loses its data once, even node 1, which chose the cluster's id.
     for node_id in cluster.node_ids() {
-        writers.wait_for(500).await?;
+        writers.wait_for(size(300, 500)).await?;
         cluster.kill9(node_id).await?;
         cluster.wipe(node_id)?;
-        writers.wait_for(200).await?;
+        writers.wait_for(size(50, 200)).await?;
         cluster.start_again(node_id)?;
         eventually("the node is ready", async || {
             let (code, reason) = cluster.http_get(node_id, "/readyz").await?;

@@ -12,12 +12,12 @@ use cirrus_client::Client;
 use cirrus_proto::v1::{ActivateLibraryRequest, CallRequest, RollbackLibraryRequest, UploadLibraryRequest};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
 use tokio::task::JoinSet;
 
 const LIBRARIES: usize = 4;
 const CALLERS: usize = 8;
-const REQUESTS: usize = 10_000;
 const KILLS: usize = 3;
 /// Number of uploads of one library. It is below the limit on stored versions.
 const UPLOADS: u64 = 100;
@@ -77,6 +77,7 @@ async fn change(client: Client, library: String, done: Arc<AtomicUsize>, stop: A
             }
         };
         changes.push(Change { began, ended: Instant::now(), active });
+        tokio::time::sleep(Duration::from_millis(size(80, 0))).await;
         done.fetch_add(1, Ordering::SeqCst);
     }
     Ok(changes)
@@ -101,6 +102,7 @@ async fn call(
         let version = version.parse()?;
         assert_eq!(answer.library_version, version);
         calls.push(Call { began, ended, version, sum: sum.parse()? });
+        tokio::time::sleep(Duration::from_millis(size(80, 0))).await;
         done.fetch_add(1, Ordering::SeqCst);
     }
     Ok(calls)
@@ -138,7 +140,7 @@ async fn every_call_runs_what_was_active() -> TestResult {
     }
     for kill in 1..=KILLS + 1 {
         eventually("the clients get on", async || {
-            let (count, enough) = (done.load(Ordering::SeqCst), REQUESTS * kill / (KILLS + 1));
+            let (count, enough) = (done.load(Ordering::SeqCst), size(2000, 10_000) * kill / (KILLS + 1));
             ensure!(count >= enough, "{count} requests are done");
             Ok(())
         })

@@ -16,7 +16,8 @@ use crate::a_stop_loses_nothing::pinned;
 /// Starts a cluster of the last release, and returns it with that binary.
 async fn old_cluster(config: &str) -> Result<(TestCluster, PathBuf)> {
     let old = provided_by("build-previous").await?;
-    let mut cluster = TestCluster::prepare(ClusterOptions { config: config.to_owned(), ..ClusterOptions::default() })?;
+    let mut cluster =
+        TestCluster::prepare(ClusterOptions { config: config.to_owned(), ..ClusterOptions::failover(4) })?;
     for node_id in cluster.node_ids() {
         cluster.set_program(node_id, &old, &[])?;
     }
@@ -52,6 +53,7 @@ async fn wait_for_level(cluster: &TestCluster, level: u32) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: builds the previous release"]
 async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
     let ((mut cluster, old), new) = (old_cluster("").await?, cirrus_binary()?);
     let cirrus = cluster.command_line();
@@ -80,6 +82,7 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: builds the previous release"]
 async fn either_version_refills_the_other_until_the_upgrade_is_final() -> TestResult {
     let ((mut cluster, old), new) =
         (old_cluster("[replication]\nsnapshot_log_entries = 10\nkeep_log_entries = 1").await?, cirrus_binary()?);

@@ -13,8 +13,10 @@ use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::check_split;
 use cirrus_tests::sql::{database, integer, single_integer, statement};
+use cirrus_tests::tier::{seeded, size};
 use cirrus_tests::wait::eventually;
 use futures::TryStreamExt as _;
+use rand::Rng as _;
 use rand::seq::IndexedRandom as _;
 
 const USERS: usize = 6;
@@ -28,9 +30,10 @@ struct Model {
 }
 
 /// Makes a random change to a user, and to the user's own model.
-async fn change(client: &Client, user: String, model: &mut Model) -> Result<()> {
-    let (key, number) = (format!("{{{user}}}.{}", rand::random_range(0..4)), rand::random_range(1..1000));
-    match rand::random_range(0..10) {
+async fn change(client: &Client, user: String, round: usize, model: &mut Model) -> Result<()> {
+    let mut random = seeded((&user, round));
+    let (key, number) = (format!("{{{user}}}.{}", random.random_range(0..4)), random.random_range(1..1000));
+    match random.random_range(0..10) {
         0..3 => {
             client.put(key.clone(), number.to_string()).await?;
             model.keys.insert(key, number.to_string());
@@ -74,12 +77,13 @@ async fn read(client: &Client) -> Result<Model> {
 /// `CIRRUS_TEST_MOMENTS` sets how many moments are restored. Each takes a new cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn through_backups_splits_and_kills() -> TestResult {
-    let count: usize = std::env::var("CIRRUS_TEST_MOMENTS").map_or(Ok(8), |text| text.parse())?;
+    let count: usize = std::env::var("CIRRUS_TEST_MOMENTS").map_or(Ok(size(4, 8)), |text| text.parse())?;
     let (mut cluster, client) = TestCluster::with_shape(3, 2).await?;
-    let (url, rounds) = (cluster.begin_archive().await?, (2 * count).max(100));
+    let (url, rounds) = (cluster.begin_archive().await?, (2 * count).max(size(50, 100)));
     let (mut users, mut recorded) = (vec![Model::default(); USERS], Vec::new());
     for round in 0..rounds {
-        let changes = users.iter_mut().zip(0..).map(|(model, number)| change(&client, format!("user{number}"), model));
+        let changes =
+            users.iter_mut().zip(0..).map(|(model, number)| change(&client, format!("user{number}"), round, model));
         futures::future::try_join_all(changes).await?;
         let keys = users.iter().flat_map(|user| user.keys.clone()).collect();
         let model = Model { keys, sums: users.iter().flat_map(|user| user.sums.clone()).collect() };
@@ -115,8 +119,8 @@ async fn through_backups_splits_and_kills() -> TestResult {
     }
     eventually("the shards have split", async || check_split(&client, 5).await).await?;
     wait_archived(&cluster).await?;
-    for (at_ms, _, model) in recorded.iter().step_by(rounds / 25) {
-        let (moment, key) = (Some(Moment::at(*at_ms)), format!("{{user{}}}.0", at_ms % USERS as u64));
+    for (at_ms, id, model) in recorded.iter().step_by(rounds / 25) {
+        let (moment, key) = (Some(Moment::at(*at_ms)), format!("{{user{}}}.0", id.sequence % USERS as u64));
         let found = client.get_past(HistoryGetRequest { key: key.clone().into(), moment }).await?.pair;
         assert_eq!(found.map(|pair| pair.value), model.keys.get(&key).cloned().map(Into::into), "{key} at {at_ms}");
         let (user, sum) = model.sums.iter().next_back().map_or(("", 0), |(user, sum)| (user.as_str(), *sum));
@@ -131,7 +135,7 @@ async fn through_backups_splits_and_kills() -> TestResult {
     }
     cluster.stop_all().await?;
 
-    let chosen: Vec<_> = recorded.choose_multiple(&mut rand::rng(), count).collect();
+    let chosen: Vec<_> = recorded.choose_multiple(&mut seeded("moments"), count).collect();
     for (number, (at_ms, id, model)) in chosen.into_iter().enumerate() {
         let (_new, client) = TestCluster::with_shape(1, number as u32 % 3 + 1).await?;
         let until = if number % 2 == 0 { Until::AtMs(*at_ms) } else { Until::BeforeRequest(id.clone()) };

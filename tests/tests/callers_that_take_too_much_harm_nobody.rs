@@ -147,6 +147,7 @@ impl Decoder for Raw {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a flood"]
 async fn who_sends_millions_of_empty_elements() -> TestResult {
     let cluster = one_node("").await?;
     let before = cluster.resident_bytes(1)?;
@@ -238,6 +239,7 @@ async fn take(mut body: RecvStream) -> Result<(usize, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a flood"]
 async fn who_leaves_its_answers_lying() -> TestResult {
     let mut cluster = one_node(UNREAD_ANSWERS).await?;
     cluster.node(1)?.put("large", vec![b'x'; MIB as usize]).await?;
@@ -267,6 +269,7 @@ async fn who_leaves_its_answers_lying() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a flood"]
 async fn who_begins_many_scans_and_reads_none() -> TestResult {
     let cluster = one_node_with(8, "").await?;
     for number in 0..32 {
@@ -289,6 +292,7 @@ fn get_large(id: u64) -> PipelineRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a flood"]
 async fn who_leaves_a_pipelines_answers_lying() -> TestResult {
     let cluster = one_node(UNREAD_ANSWERS).await?;
     cluster.node(1)?.put("large", vec![b'x'; MIB as usize]).await?;
@@ -319,6 +323,7 @@ async fn who_leaves_a_pipelines_answers_lying() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a flood"]
 async fn who_leaves_many_pipelines_answers_lying() -> TestResult {
     let cluster = one_node("[limits]\nanswer_bytes = 67108864\n").await?;
     cluster.node(1)?.put("large", vec![b'x'; MIB as usize]).await?;
@@ -346,6 +351,7 @@ async fn answer_of(stream: &mut TcpStream) -> std::io::Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a flood"]
 async fn who_never_finishes_large_requests() -> TestResult {
     const SENT: usize = 3_900_000;
     let cluster = one_node("").await?;
@@ -385,6 +391,7 @@ async fn who_never_finishes_large_requests() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a flood"]
 async fn but_who_takes_its_answers_slowly_gets_them_all() -> TestResult {
     let cluster = one_node("[limits]\nanswer_idle_ms = 4000\nanswer_bytes_per_connection = 4194304\n").await?;
     cluster.node(1)?.put("large", vec![b'x'; MIB as usize]).await?;
@@ -407,6 +414,7 @@ async fn but_who_takes_its_answers_slowly_gets_them_all() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a flood"]
 async fn but_who_takes_its_answers_in_order_gets_them_all() -> TestResult {
     let cluster = one_node("[limits]\nanswer_idle_ms = 4000\nanswer_bytes_per_connection = 4194304\n").await?;
     cluster.node(1)?.put("large", vec![b'x'; MIB as usize]).await?;
@@ -450,6 +458,7 @@ async fn half_a_word(address: SocketAddr, word: &[u8], cluster: &TestCluster) ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a flood"]
 async fn who_says_half_a_word() -> TestResult {
     let cluster = one_node("[limits]\nconnections = 400\n").await?;
     let before = cluster.resident_bytes(1)?;

@@ -9,17 +9,17 @@ use anyhow::Context as _;
 use cirrus_proto::v1::CallRequest;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
 use cirrus_tests::workload::{COUNTER_LIBRARY, COUNTER_PROCEDURE};
 use tokio::task::JoinSet;
 
-const CLIENTS: usize = 64;
-const CALLS: usize = 10_000;
 /// Number of times that the leader is killed, spread evenly over the calls.
 const KILLS: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_thousand_calls_end_at_ten_thousand() -> TestResult {
+async fn the_counter_ends_at_the_number_of_calls() -> TestResult {
+    let calls: usize = size(3000, 10_000);
     let mut cluster = TestCluster::start(ClusterOptions { shards: 2, ..ClusterOptions::default() }).await?;
     let library = cluster.node(2)?.upload("counter", COUNTER_LIBRARY).await?;
     assert_eq!(library.functions, ["incr"]);
@@ -27,13 +27,13 @@ async fn ten_thousand_calls_end_at_ten_thousand() -> TestResult {
     let started = Arc::new(AtomicUsize::new(0));
     let finished = Arc::new(AtomicUsize::new(0));
     let mut clients = JoinSet::new();
-    for _ in 0..CLIENTS {
+    for _ in 0..size(16, 64) {
         // Each task has its own client, and therefore its own client id in the request ids.
         let client = cluster.client(true).await?;
         let (started, finished) = (started.clone(), finished.clone());
         clients.spawn(async move {
             let mut sums = Vec::new();
-            while started.fetch_add(1, Ordering::SeqCst) < CALLS {
+            while started.fetch_add(1, Ordering::SeqCst) < calls {
                 let request = CallRequest {
                     procedure: COUNTER_PROCEDURE.to_owned(),
                     key: "hits".into(),
@@ -51,7 +51,7 @@ async fn ten_thousand_calls_end_at_ten_thousand() -> TestResult {
         });
     }
     for kill in 1..=KILLS {
-        let enough = CALLS * kill / (KILLS + 1);
+        let enough = calls * kill / (KILLS + 1);
         eventually("the clients get on", async || {
             let done = finished.load(Ordering::SeqCst);
             anyhow::ensure!(done >= enough, "{done} calls are done");
@@ -71,10 +71,10 @@ async fn ten_thousand_calls_end_at_ten_thousand() -> TestResult {
         assert!(of_client.is_sorted(), "a client saw its own sums go back: {of_client:?}");
         sums.extend(of_client);
     }
-    assert_eq!(acknowledged, CALLS);
+    assert_eq!(acknowledged, calls);
     for node in cluster.all_nodes()? {
-        assert_eq!(node.value("hits").await?, Some(CALLS.to_string().into_bytes()), "read through {}", node.address);
+        assert_eq!(node.value("hits").await?, Some(calls.to_string().into_bytes()), "read through {}", node.address);
     }
-    assert_eq!(sums, (1..=CALLS).collect(), "every call got a sum of its own");
+    assert_eq!(sums, (1..=calls).collect(), "every call got a sum of its own");
     Ok(())
 }

@@ -58,6 +58,7 @@ fn folders(directory: &Path) -> Result<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a benchmark"]
 async fn in_a_cluster_that_is_there() -> TestResult {
     let cluster = TestCluster::three_nodes().await?;
     let endpoints = cluster.endpoints().join(",");
@@ -87,6 +88,7 @@ async fn in_a_cluster_that_is_there() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a benchmark"]
 async fn in_a_cluster_of_its_own_beside_plain_sqlite() -> TestResult {
     let scratch = tempfile::tempdir()?;
     let directory = scratch.path().to_str().context("a path")?;

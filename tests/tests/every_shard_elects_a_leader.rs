@@ -8,6 +8,7 @@ use cirrus_tests::checker::assert_linearizable;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::shards::keys_of_shard;
+use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
 use cirrus_tests::workload::{Access, Mix, Workload};
 
@@ -42,39 +43,29 @@ async fn nodes_agree_on_one_leader_for_every_shard() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_stops_hands_over_first() -> TestResult {
-    // Without the handover, writes would stop until the leader's lease and then an election timeout have expired, which takes six seconds
-    // here. A handover needs only a few writes to disk, but each of these may be slow on a busy machine.
-    let config = "[replication]\nelection_min_ms = 3000\nelection_max_ms = 3500".to_owned();
-    let mut cluster = TestCluster::start(ClusterOptions { config, ..ClusterOptions::default() }).await?;
+    let mut cluster = TestCluster::three_nodes().await?;
+    cluster.wait_spread().await?;
     let status = cluster.status().await?;
     let keys = keys_of_shard(&status, 1, "handover", 16);
     let leader = cluster.leader_of_shard(1).await?;
     let others: Vec<u64> = cluster.node_ids().into_iter().filter(|&node_id| node_id != leader).collect();
     let nodes = others.iter().map(|&node_id| cluster.node(node_id)).collect::<Result<Vec<_>>>()?;
 
-    let workload = Workload { clients: 8, keys: keys.clone(), mix: Mix::GET_PUT, pause: Duration::from_millis(1) };
+    let workload =
+        Workload { clients: 8, keys: keys.clone(), mix: Mix::GET_PUT, pause: Duration::from_millis(size(15, 1)) };
     let running = workload.start(Access::Nodes(nodes.clone()));
-    running.wait_for_operations(500).await?;
-    let told = running.recorder().elapsed();
+    running.wait_for_operations(size(200, 500)).await?;
     let exit = cluster.stop(leader).await?;
-    let stopped_after = running.recorder().elapsed() - told;
-    running.wait_for_operations(500).await?;
+    running.wait_for_operations(size(200, 500)).await?;
     let recorder = running.finish(&keys, &nodes[0]).await?;
 
-    // Finds the longest time between consecutive acknowledged writes, beginning just before SIGTERM was sent.
-    let history = recorder.history();
-    let mut acknowledged: Vec<Duration> = history
-        .values()
-        .flatten()
-        .filter(|event| event.is_acknowledged_write() && event.ended + Duration::from_millis(100) > told)
-        .map(|event| event.ended)
-        .collect();
-    acknowledged.sort_unstable();
-    let gap = acknowledged.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();
-    eprintln!("node {leader} stopped {stopped_after:?} after SIGTERM ({exit}); writes paused for {gap:?}");
     assert!(exit.success(), "node {leader} ended with {exit}");
-    assert!(gap < Duration::from_secs(3), "writes paused for {gap:?}");
-    assert_linearizable(&history);
+    assert_linearizable(&recorder.history());
+    // How long writes pause is tested in the simulator.
+    for &node_id in &others {
+        let early = cluster.metric(node_id, "cirrus_early_elections_total").await?;
+        assert_eq!(early, 0.0, "node {leader} still led a shard when its process ended");
+    }
 
     Ok(eventually("the remaining nodes lead every shard", async || {
         for shard in &cluster.node(others[0])?.status().await?.shards {

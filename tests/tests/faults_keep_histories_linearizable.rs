@@ -1,19 +1,19 @@
 //! Histories remain linearizable while random faults hit the nodes and the network between them.
 //!
-//! The seed of a random number generator determines the faults. The test prints the seed, and `CIRRUS_TEST_SEED` sets it. The same seed
-//! repeats the faults, but not the whole run, since the timing of processes and threads varies.
+//! The same `CIRRUS_TEST_SEED` repeats the faults, but not the whole run, since the timing of processes and threads varies.
 #![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use cirrus_tests::checker::assert_linearizable;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::tier::seeded;
 use cirrus_tests::workload::{Access, COUNTER_LIBRARY, Mix, Workload};
+use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
 
 const RUN_FOR: Duration = Duration::from_secs(40);
 
@@ -52,14 +52,10 @@ async fn strike(cluster: &mut TestCluster, random: &mut StdRng, fault: Fault, no
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: forty seconds of random faults"]
 async fn clients_see_one_order_through_all_faults() -> TestResult {
-    let seed = match std::env::var("CIRRUS_TEST_SEED") {
-        Ok(text) => text.parse().context("CIRRUS_TEST_SEED is a number")?,
-        Err(_) => rand::rng().random(),
-    };
-    eprintln!("CIRRUS_TEST_SEED={seed}");
-    let mut random = StdRng::seed_from_u64(seed);
-    let options = ClusterOptions { shards: 2, network: true, ..ClusterOptions::default() };
+    let mut random = seeded("faults");
+    let options = ClusterOptions { network: true, ..ClusterOptions::failover(2) };
     let mut cluster = TestCluster::start(options).await?;
     cluster.node(1)?.upload("counter", COUNTER_LIBRARY).await?;
 

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use cirrus_proto::v1::ReadConsistency;
-use cirrus_tests::cluster::TestCluster;
+use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
 
@@ -19,7 +19,7 @@ async fn wait_asleep(cluster: &TestCluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn and_wake_for_a_request_or_a_silent_leader() -> TestResult {
-    let mut cluster = TestCluster::three_nodes().await?;
+    let mut cluster = TestCluster::start(ClusterOptions::failover(4)).await?;
     cluster.wait_spread().await?;
     wait_asleep(&cluster).await?;
     cluster.client(true).await?.put("key", "value").await?;

@@ -93,6 +93,7 @@ async fn a_package_of_nothing_is_refused() -> TestResult {
 }
 
 #[tokio::test]
+#[ignore = "long: makes packages"]
 async fn the_archive_runs_where_it_is_unpacked() -> TestResult {
     let directory = TempDir::new()?;
     let archive = package("archive", directory.path()).await?;
@@ -112,6 +113,7 @@ async fn the_archive_runs_where_it_is_unpacked() -> TestResult {
 }
 
 #[tokio::test]
+#[ignore = "long: makes packages"]
 async fn the_wheel_puts_cirrus_on_the_path() -> TestResult {
     let directory = TempDir::new()?;
     let wheel = package("wheel", directory.path()).await?;
@@ -144,6 +146,7 @@ async fn told(socket: &UnixDatagram, what: &str) -> Result<String> {
 }
 
 #[tokio::test]
+#[ignore = "long: makes packages"]
 async fn the_debian_packages_service_runs_and_reports() -> TestResult {
     let directory = TempDir::new()?;
     let deb = package("deb", directory.path()).await?;

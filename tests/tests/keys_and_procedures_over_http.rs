@@ -68,7 +68,7 @@ async fn a_value_comes_back_byte_for_byte_and_conditions_hold() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn counters_count_once_under_an_idempotency_key_and_listings_stream() -> TestResult {
-    let (_cluster, api) = start().await?;
+    let (cluster, api) = start().await?;
     for _ in 0..3 {
         let once = [("Idempotency-Key", "\"visit 1\"")];
         let (code, answer) = api.json("POST", "/v1/keys/visits/increment?by=5", &once, "").await?;
@@ -77,8 +77,11 @@ async fn counters_count_once_under_an_idempotency_key_and_listings_stream() -> T
     let (_, answer) = api.json("POST", "/v1/keys/visits/increment", &[], "").await?;
     assert_eq!(answer["value"], 6);
 
-    for number in 0..1500 {
-        api.send("PUT", &format!("/v1/keys/user%3A{number:04}"), &[], number.to_string().as_bytes()).await?;
+    api.send("PUT", "/v1/keys/user%3A0000", &[], b"0").await?;
+    let client = cluster.client(true).await?;
+    for first in (1..1500).step_by(50) {
+        let put = |number: usize| client.put(format!("user:{number:04}"), number.to_string());
+        futures::future::try_join_all((first..1500).take(50).map(put)).await?;
     }
     api.send("PUT", "/v1/keys/user%3A%FF", &[], b"\xFF").await?;
     let listed = api.send("GET", "/v1/keys?prefix=user:", &[], b"").await?;

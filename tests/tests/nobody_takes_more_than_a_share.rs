@@ -61,6 +61,7 @@ async fn take(hog: &Client, kind: usize, large: &Bytes) -> Result<(), ClientErro
 /// Prints figures, on which the test does not depend. `CIRRUS_TEST_SECONDS` sets the time of each measurement, and `CIRRUS_TEST_PAIRS`
 /// their number.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a flood"]
 async fn a_caller_who_takes_everything_waits_for_the_others() -> TestResult {
     let setting = |name, default| std::env::var(name).map_or(Ok(default), |text| text.parse::<u64>());
     let (time, pairs) = (Duration::from_secs(setting("CIRRUS_TEST_SECONDS", 2)?), setting("CIRRUS_TEST_PAIRS", 1)?);

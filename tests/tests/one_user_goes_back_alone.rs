@@ -8,6 +8,7 @@ use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::replicas::verify;
 use cirrus_tests::sql::{database, single_integer, statement};
+use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
 use cirrus_tests::writers::Writers;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -36,7 +37,7 @@ async fn balance(client: &Client, user: &str) -> Result<i64> {
 /// `CIRRUS_TEST_USERS` sets the number of users.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bad_version_is_undone_in_one_command() -> TestResult {
-    let users: usize = std::env::var("CIRRUS_TEST_USERS").map_or(Ok(400), |text| text.parse())?;
+    let users: usize = std::env::var("CIRRUS_TEST_USERS").map_or(Ok(size(200, 400)), |text| text.parse())?;
     let (cluster, client) = TestCluster::with_shape(3, 4).await?;
     let (cirrus, victims) = (cluster.command_line(), (0..users).step_by(users / 100).collect::<Vec<_>>());
     client.upload_library("bank", GOOD).await?;

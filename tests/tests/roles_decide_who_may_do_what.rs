@@ -13,6 +13,7 @@ use cirrus_proto::v1::{ChangeAccessRequest, CreateTokenRequest, Role, SetAccount
 use cirrus_tests::backups::{files_below, moment};
 use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
@@ -42,7 +43,7 @@ async fn a_withdrawn_right_allows_nothing_while_leaders_die() -> TestResult {
         change(&admin, Change::SetRole(Role { name: format!("team{team}"), rules })).await
     };
     let mut clients = Vec::new();
-    for number in 0..64 {
+    for number in 0..size(16, 64) {
         let (account, team) = (format!("client{number}"), number % phases.len());
         if number == team {
             set_role(team, true).await?;
@@ -73,7 +74,7 @@ async fn a_withdrawn_right_allows_nothing_while_leaders_die() -> TestResult {
                 allowed.fetch_add(outcome.is_ok().into(), SeqCst);
                 denied.fetch_add(was_denied.into(), SeqCst);
             }
-            tokio::time::sleep(Duration::from_millis(30)).await;
+            tokio::time::sleep(Duration::from_millis(size(50, 30))).await;
         }
         Ok(())
     });
@@ -81,14 +82,16 @@ async fn a_withdrawn_right_allows_nothing_while_leaders_die() -> TestResult {
         for (team, phase) in phases.iter().enumerate().cycle().take_while(|_| !ends.load(SeqCst)) {
             set_role(team, phase.0.fetch_add(1, SeqCst) % 4 == 2).await?;
             phase.0.fetch_add(1, SeqCst);
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            tokio::time::sleep(Duration::from_millis(size(50, 20))).await;
         }
         anyhow::Ok(())
     };
     let go_on = async || {
         let before = [allowed.load(SeqCst), denied.load(SeqCst)];
         eventually("requests are allowed and denied", async || {
-            ensure!(allowed.load(SeqCst) > before[0] + 300 && denied.load(SeqCst) > before[1] + 300);
+            ensure!(
+                allowed.load(SeqCst) > before[0] + size(100, 300) && denied.load(SeqCst) > before[1] + size(100, 300)
+            );
             Ok(())
         })
         .await

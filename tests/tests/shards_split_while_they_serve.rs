@@ -77,6 +77,7 @@ async fn fill(client: &Client, count: usize, value_bytes: usize) -> Result<Vec<S
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: 192 replicas"]
 async fn from_8_shards_to_64_with_a_kill_at_each_step() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions { shards: 8, faults: true, ..Default::default() }).await?;
     let client = cluster.client(true).await?;
@@ -198,7 +199,7 @@ async fn count_in_order(client: &Client, address: String, ends: &AtomicBool) -> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelines_keep_their_order_and_fail_no_request() -> TestResult {
-    let (cluster, client) = start(3, 1, "[replication]\nelection_min_ms = 2000\nelection_max_ms = 3000").await?;
+    let (cluster, client) = start(3, 1, "").await?;
     let ends = AtomicBool::new(false);
     let counting = try_join_all(cluster.endpoints().into_iter().map(|address| count_in_order(&client, address, &ends)));
     let splitting = async {

@@ -245,11 +245,13 @@ async fn invited_node(setup: &SecureSetup, stranger: &Connector) -> Result<Conne
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a flood"]
 async fn mutated_packets_change_nothing_in_a_cluster_from_dev_secure() -> TestResult {
     attack(&SecureSetup::by_dev().await?).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a flood"]
 async fn mutated_packets_change_nothing_in_a_cluster_from_invitations() -> TestResult {
     attack(&SecureSetup::by_invitations().await?).await
 }

@@ -43,7 +43,7 @@ async fn run(cluster: &TestCluster, arguments: &[&str], input: &str) -> Result<(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_of_them_or_an_error() -> TestResult {
-    let cluster = TestCluster::three_nodes().await?;
+    let cluster = TestCluster::one_node().await?;
     let create = vec![statement("CREATE TABLE t (a)", []), statement("INSERT INTO t VALUES (1)", [])];
     cluster.node(1)?.execute_sql(&database("ada", "book"), create, None).await?;
     let query = ["sql", "query", "ada/book"];

@@ -29,6 +29,7 @@ fn size_of(directory: &Path) -> Result<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: large data"]
 async fn large_values_that_replace_each_other_leave_little_log() -> TestResult {
     let options = ClusterOptions { shards: 1, config: SHORT_LOG.to_owned(), ..ClusterOptions::default() };
     let cluster = TestCluster::start(options).await?;

@@ -54,6 +54,7 @@ async fn longest_gap(cluster: &TestCluster, meanwhile: impl Future<Output = ()>)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a flood"]
 async fn of_sources_that_the_compiler_would_take_long_for() -> TestResult {
     let cluster = TestCluster::three_nodes().await?;
     cluster.wait_spread().await?;

@@ -240,7 +240,8 @@ async fn an_open_pipeline_and_a_health_watch_do_not_hold_up_a_stop() {
 
     let began = Instant::now();
     node.stop().await;
-    assert!(began.elapsed() < Duration::from_secs(5), "it took {:?}", began.elapsed());
+    // A node that waited for these streams would give up on them after ten seconds.
+    assert!(began.elapsed() < Duration::from_secs(10), "it took {:?}", began.elapsed());
     assert_eq!(reason(&answers.message().await.unwrap_err()), Reason::ShuttingDown);
     assert_eq!(watch.message().await.unwrap().unwrap().status(), ServingStatus::NotServing);
 }

@@ -9,7 +9,6 @@ use cirrus_client::{Client, ClientConfig, Credentials};
 
 use super::{ClusterOptions, REQUEST_TIMEOUT, TestCluster, cirrus_binary};
 use crate::command_line::CommandLine;
-use crate::wait::eventually;
 
 impl TestCluster {
     /// Starts a cluster with TLS and roles.
@@ -67,15 +66,14 @@ impl TestCluster {
 
     /// Returns the settings for a client with these credentials.
     pub fn config_as(&self, credentials: &Credentials) -> Result<ClientConfig> {
-        Ok(ClientConfig { timeout: REQUEST_TIMEOUT, ..ClientConfig::new(self.endpoints()) }
-            .with_credentials(credentials)?)
+        let config = ClientConfig { timeout: REQUEST_TIMEOUT, ..ClientConfig::new(self.endpoints()) };
+        Ok(self.options.timeouts.of_client(config).with_credentials(credentials)?)
     }
 
     /// Creates a client that has only a token.
     pub async fn client_with_token(&self, token: &str) -> Result<Client> {
         let credentials = Credentials { token: Some(token.to_owned()), ..self.anonymous()? };
-        // On a busy machine, a handshake may take longer than a client waits.
-        eventually("a client connects", async || Ok(Client::connect(self.config_as(&credentials)?).await?)).await
+        Ok(Client::connect(self.config_as(&credentials)?).await?)
     }
 
     /// Returns the command line for somebody who has no certificate, but these environment variables.
