@@ -3,35 +3,45 @@
 //! `object_store` creates missing parents. If a share is unmounted just after the archive was checked, such a write fills the node's own
 //! disk, and the file counts as archived. So a write opens the directory, checks that it is an archive, and goes through this descriptor.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write as _};
-use std::os::fd::AsRawFd as _;
-use std::path::{Path, PathBuf};
+
+use nix::errno::Errno;
+use nix::fcntl::{OFlag, openat, renameat};
+use nix::sys::stat::{Mode, mkdirat};
+use nix::unistd::{UnlinkatFlags, unlinkat};
 
 use crate::store::MARKER;
 
 /// Creates or replaces the file `name` below `directory`, durably and in one step. Fails unless the directory has the file [`MARKER`].
 pub(crate) fn write(directory: &str, name: &str, bytes: &[u8]) -> Result<(), String> {
     let problem = |name: &str, error: io::Error| format!("{directory}/{name}: {error}");
-    let descriptor = File::open(directory).map_err(|error| problem(MARKER, error))?;
-    // This path leads to the directory that is open, whatever happens to its name.
-    let root = PathBuf::from(format!("/proc/self/fd/{}", descriptor.as_raw_fd()));
-    fs::metadata(root.join(MARKER)).map_err(|error| problem(MARKER, error))?;
+    let root = File::open(directory).map_err(|error| problem(MARKER, error))?;
+    open(&root, MARKER, OFlag::O_RDONLY).map_err(|error| problem(MARKER, error))?;
     replace(&root, name, bytes).map_err(|error| problem(name, error))
 }
 
-fn replace(root: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let path = root.join(name);
-    fs::create_dir_all(path.parent().unwrap_or(root))?;
-    // The listings of `object_store` skip names that end with "#" and digits.
-    let staging = root.join(format!("{name}#{}", rand::random::<u64>()));
-    let mut file = File::create_new(&staging)?;
-    let written = file.write_all(bytes).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&staging, &path));
-    if written.is_err() {
-        // If this fails too, the first error says why.
-        let _ = fs::remove_file(&staging);
+fn open(folder: &File, name: &str, flags: OFlag) -> io::Result<File> {
+    Ok(openat(folder, name, flags | OFlag::O_CLOEXEC, Mode::from_bits_truncate(0o666))?.into())
+}
+
+fn replace(folder: &File, name: &str, bytes: &[u8]) -> io::Result<()> {
+    if let Some((first, rest)) = name.split_once('/') {
+        match mkdirat(folder, first, Mode::from_bits_truncate(0o777)) {
+            Ok(()) | Err(Errno::EEXIST) => replace(&open(folder, first, OFlag::O_DIRECTORY)?, rest, bytes)?,
+            Err(error) => return Err(error.into()),
+        }
+        // Even if the folder existed, whoever created it may not have synced its name yet.
+        return folder.sync_all();
     }
-    written?;
-    let mut folders = path.ancestors().skip(1).take_while(|folder| folder.starts_with(root));
-    folders.try_for_each(|folder| File::open(folder)?.sync_all())
+    // The listings of `object_store` skip names that end with "#" and digits.
+    let staging = format!("{name}#{}", rand::random::<u64>());
+    let mut file = open(folder, &staging, OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL)?;
+    let written = file.write_all(bytes).and_then(|()| file.sync_all());
+    if let Err(error) = written.and_then(|()| Ok(renameat(folder, &*staging, folder, name)?)) {
+        // If this fails too, the first error says why.
+        let _ = unlinkat(folder, &*staging, UnlinkatFlags::NoRemoveDir);
+        return Err(error);
+    }
+    folder.sync_all()
 }

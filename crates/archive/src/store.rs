@@ -80,7 +80,7 @@ impl Archive {
             return Ok(());
         }
         let text = format!(
-            "{} lacks this cluster's file {MARKER}. All nodes must share the directory. If it was emptied, use `cirrus backup create`",
+            "{} lacks this cluster's file {MARKER}. All nodes must share the directory: check its mount. Only if it was really emptied, use `cirrus backup create`",
             self.url
         );
         Err(Failure::new(Reason::ArchiveUnavailable, text))
