@@ -208,7 +208,11 @@ impl Client {
             let refusal = retry.refusal.take().filter(|_| trouble.is_timeout() && !retry.outcome_unknown);
             return Err(refusal.unwrap_or(trouble).into_error(node.address(), retry.outcome_unknown));
         }
-        retry.refusal = matches!(trouble, Trouble::Failed(_)).then(|| trouble.clone());
+        let is_refusal = matches!(trouble, Trouble::Failed(_)) && trouble.leader().is_none();
+        let is_nearly_over = retry.deadline < Instant::now() + pause + self.shared.config.attempt_timeout;
+        if !trouble.is_timeout() {
+            retry.refusal = (is_refusal && is_nearly_over).then(|| trouble.clone());
+        }
         tracing::debug!(node = node.address(), ?trouble, ?pause, "sending the request again");
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
@@ -231,6 +235,6 @@ pub(crate) struct Retry {
     outcome_unknown: bool,
     /// Whether the request already got a new id, because a shard refused the time in its first one.
     id_renewed: bool,
-    /// The cluster's reason for refusing the previous attempt, if it did.
+    /// The cluster's latest reason for a refusal, if less than the usual time for an attempt was left after it.
     refusal: Option<Trouble>,
 }

@@ -11,7 +11,7 @@ use crate::ClientConfig;
 use crate::connection::{ClusterName, Connection};
 
 /// After a failed attempt to connect, requests fail immediately for this long, instead of trying to connect again.
-const REDIAL_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const REDIAL_PAUSE: Duration = Duration::from_millis(50);
 
 /// A node of the cluster, or an endpoint that the caller named.
 pub(crate) struct Node {

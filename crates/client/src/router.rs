@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::attempt::{attempt, deadline_header};
 use crate::connection::ClusterName;
-use crate::node::Node;
+use crate::node::{Node, REDIAL_PAUSE};
 use crate::request::Route;
 use crate::shard_map::ShardMapView;
 use crate::{ClientConfig, ClientError};
@@ -198,30 +198,33 @@ impl Router {
 
     /// Asks several nodes for the shard map. Fails if none of them answers.
     pub(crate) async fn refresh(&self) -> Result<(), ClientError> {
-        self.refresh_within(self.config.attempt_timeout.min(self.config.connect_timeout * 2)).await
+        self.ask(NODES_ASKED, self.config.attempt_timeout.min(self.config.connect_timeout * 2)).await
     }
 
-    /// Fetches the first shard map. Gives nodes that are only slow as long as any request may take, but fails at once if all of them
-    /// refuse the connection or the request.
+    /// Asks all endpoints for the first shard map. Gives nodes that are only slow as long as any request may take, but fails at once if all
+    /// of them refuse the connection or the request.
     pub(crate) async fn connect(&self) -> Result<(), ClientError> {
         let deadline = Instant::now() + self.config.timeout;
         loop {
             let began = Instant::now();
-            let outcome = self.refresh_within(deadline.saturating_duration_since(began)).await;
+            let outcome = self.ask(usize::MAX, deadline.saturating_duration_since(began)).await;
             let is_unanswered = outcome.as_ref().is_err_and(|error| error.failure.is_none());
             let has_time = Instant::now() + self.config.connect_timeout <= deadline;
             if !(is_unanswered && began.elapsed() >= self.config.connect_timeout && has_time) {
                 return outcome;
             }
+            // Any sooner, a node would only repeat its last failure.
+            tokio::time::sleep(REDIAL_PAUSE).await;
         }
     }
 
-    async fn refresh_within(&self, limit: Duration) -> Result<(), ClientError> {
+    /// Asks up to `nodes_max` nodes for the shard map, and gives each of them the time `limit`.
+    async fn ask(&self, nodes_max: usize, limit: Duration) -> Result<(), ClientError> {
         let nodes: Vec<Arc<Node>> = {
             let table = self.table.read();
             let start = self.turn.fetch_add(1, Ordering::Relaxed);
             let count = table.order.len();
-            (0..count.min(NODES_ASKED)).map(|offset| Arc::clone(&table.order[(start + offset) % count])).collect()
+            (0..count.min(nodes_max)).map(|offset| Arc::clone(&table.order[(start + offset) % count])).collect()
         };
         let mut asked: FuturesUnordered<_> =
             nodes

@@ -114,17 +114,18 @@ async fn a_write_survives_the_end_of_its_node() {
 
 #[tokio::test]
 async fn a_last_attempt_that_runs_out_of_time_does_not_hide_why_the_others_failed() {
-    let node = FakeNode::start();
-    form_cluster(&[&node], 0);
-    let client = Client::connect(config(&[&node])).await.unwrap().with_timeout(Duration::from_secs(3));
-    let refuse_and_hang = || {
+    let refusing = async || {
+        let node = FakeNode::start();
+        form_cluster(&[&node], 0);
         node.then(Step::Fail(Failure::new(Reason::DatabaseBusy, "being imported")));
-        node.then(Step::Hang);
+        // A node gives up a moment before its client, which may leave time for further attempts.
+        (0..20).for_each(|_| node.then(Step::Hang));
+        (Client::connect(config(&[&node])).await.unwrap().with_timeout(Duration::from_secs(3)), node)
     };
-    refuse_and_hang();
+    let (client, _node) = refusing().await;
     assert_eq!(client.get("k").await.unwrap_err().reason(), Some(Reason::DatabaseBusy));
     // A write may have taken effect in that attempt, so its caller must not be told that it was refused.
-    refuse_and_hang();
+    let (client, _node) = refusing().await;
     let error = client.put("k", "v").await.unwrap_err();
     assert!(error.outcome_unknown && error.reason() != Some(Reason::DatabaseBusy), "{error}");
 }
@@ -251,6 +252,15 @@ async fn a_request_that_must_be_fixed_fails_at_once() {
 }
 
 #[tokio::test]
+async fn connecting_finds_the_one_endpoint_of_many_that_answers() {
+    let node = FakeNode::start();
+    form_cluster(&[&node], 0);
+    // Nobody listens on these reserved ports.
+    let endpoints = (2..10).map(|port| format!("127.0.0.1:{port}")).chain([node.address.clone()]).collect();
+    assert!(Client::connect(ClientConfig { endpoints, ..config(&[&node]) }).await.unwrap().shard_count() > 0);
+}
+
+#[tokio::test]
 async fn connecting_waits_for_a_node_that_is_only_slow() {
     let node = FakeNode::start();
     form_cluster(&[&node], 0);
@@ -275,7 +285,7 @@ async fn a_node_that_freezes_is_noticed_by_its_pings_and_gone_round() {
         // Only pings can detect that the node is frozen, before an attempt times out after ten seconds.
         keepalive_interval: Duration::from_millis(50),
         keepalive_timeout: Duration::from_millis(200),
-        connect_timeout: Duration::from_millis(200),
+        connect_timeout: Duration::from_secs(1),
         ..config(&[&first, &second])
     })
     .await
@@ -284,7 +294,7 @@ async fn a_node_that_freezes_is_noticed_by_its_pings_and_gone_round() {
     let started = Instant::now();
     assert!(client.get("k").await.unwrap().found);
     assert!(started.elapsed() < Duration::from_secs(10), "took {:?}", started.elapsed());
-    // The kernel still accepts connections for the frozen node, but requests no longer wait for it.
+    // The kernel still accepts connections for the frozen node, but requests no longer wait for it. That would take 20 s.
     let started = Instant::now();
     for _ in 0..20 {
         assert!(client.get("k").await.unwrap().found);
