@@ -46,6 +46,8 @@ struct State {
     /// Space that something else uses.
     ballast_bytes: u64,
     sync_us_max: u64,
+    /// Whether one fsync in 200 takes up to fifty times as long as usual.
+    has_spikes: bool,
 }
 
 #[derive(Clone)]
@@ -135,7 +137,13 @@ impl SimulatedDisk {
             hangs_until: Duration::ZERO,
             ballast_bytes: 0,
             sync_us_max,
+            has_spikes: true,
         })))
+    }
+
+    /// From now on, no fsync takes longer than usual.
+    pub(crate) fn make_steady(&self) {
+        self.0.lock().has_spikes = false;
     }
 
     /// Returns the disk for a new process.
@@ -407,7 +415,7 @@ impl Disk for Mounted {
 
     fn simulated_sync_time(&self) -> Duration {
         let state = &mut *self.disk.0.lock();
-        let is_slow = state.dice.once_in(200);
+        let is_slow = state.has_spikes && state.dice.once_in(200);
         let us = state.dice.within(200..=state.sync_us_max * if is_slow { 50 } else { 1 });
         state.hangs_until.saturating_sub(time::now()) + Duration::from_micros(us)
     }

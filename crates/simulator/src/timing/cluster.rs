@@ -38,6 +38,7 @@ impl Cluster {
             paused: BTreeSet::new(),
             clients: Process::start()?,
         };
+        cluster.nodes.iter().for_each(|host| host.disk.make_steady());
         cluster.start_again(&NODES)?;
         Ok(cluster)
     }

@@ -1,7 +1,7 @@
 //! Checks the promises about times: how soon a healthy cluster with default settings gets over a single fault.
 //!
-//! Real processes cannot show these, since their times depend on what else the machine is doing. Here, a disk operation takes up to 5 ms,
-//! a message 2 to 10 ms, and computing takes no time.
+//! Real processes cannot show these, since their times depend on what else the machine is doing. Here, a disk operation and a message each
+//! take up to 20 ms, and computing takes no time.
 
 mod cluster;
 
@@ -111,8 +111,14 @@ fn check_outage(cluster: &mut Cluster, running: Running, bound: Duration) -> Res
     let writes = history.values().flatten().filter(|event| event.is_acknowledged_write());
     let mut moments: Vec<Duration> = writes.map(|event| event.ended).chain([ended]).collect();
     moments.sort_unstable();
-    let outage = moments.windows(2).map(|pair| pair[1] - pair[0]).max().context("no write was acknowledged")?;
-    cluster.check("writes resume", outage, bound)?;
+    let pauses = moments.windows(2).map(|pair| (pair[1] - pair[0], pair[0]));
+    let (outage, from) = pauses.max().context("no write was acknowledged")?;
+    cluster.check("writes resume", outage, bound).with_context(|| {
+        let during = history.values().flatten().filter(|event| event.ended > from && event.at < from + outage);
+        let during: Vec<String> =
+            during.map(|event| format!("{event}, until {} ms", event.ended.as_millis())).collect();
+        format!("these requests ran during the pause, counted from the clients' start:\n{}\n", during.join("\n"))
+    })?;
     ensure!(matches!(check(&history), Verdict::Linearizable), "the history is not linearizable");
     Ok(())
 }
