@@ -96,6 +96,7 @@ begin_rocksdb() {
     rocksdb_job=$!
     set +m
     (
+        trap '' INT TERM HUP
         while kill -0 $$ && kill -0 "$rocksdb_job"; do sleep 1; done
         kill -- "-$rocksdb_job"
     ) &>/dev/null &
