@@ -9,7 +9,7 @@ import threading
 
 import cirrus
 
-db = cirrus.connect(timeout=1)
+db = cirrus.connect(timeout=60).with_timeout(1)
 try:
     db.put("k", "v")
     raise SystemExit("a minority stores a value")

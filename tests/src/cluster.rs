@@ -27,6 +27,7 @@ use tempfile::TempDir;
 use crate::network::Network;
 use crate::node_client::NodeClient;
 use crate::ports::reserve_ports;
+use crate::tier::size;
 
 pub use self::faults::Fault;
 pub use self::timeouts::Timeouts;
@@ -162,9 +163,9 @@ impl TestCluster {
         }
     }
 
-    /// Starts one node with four shards. That is enough for a test in which no request needs to pass between nodes.
-    pub async fn one_node() -> Result<TestCluster> {
-        TestCluster::start(ClusterOptions { nodes: 1, ..ClusterOptions::default() }).await
+    /// Starts a cluster for a test that is not about replication: one node, or three in the long checks.
+    pub async fn of_any_size() -> Result<TestCluster> {
+        TestCluster::start(ClusterOptions { nodes: size(1, 3), ..ClusterOptions::default() }).await
     }
 
     /// Starts three nodes with default options.

@@ -9,7 +9,7 @@ use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::check_replicated;
 use cirrus_tests::replicas::verify;
 use cirrus_tests::sql::{database, integer, statement};
-use cirrus_tests::tier::seeded;
+use cirrus_tests::tier::{seeded, size};
 use cirrus_tests::wait::eventually;
 use cirrus_tests::writers::Writers;
 use rand::Rng as _;
@@ -44,8 +44,8 @@ pub(crate) async fn fill(cluster: &TestCluster, client: &Client) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_3_nodes_with_8_shards_into_5_with_16() -> TestResult {
-    let (mut old, client) = TestCluster::with_shape(3, 8).await?;
+async fn from_3_nodes_into_5_with_more_shards() -> TestResult {
+    let (mut old, client) = TestCluster::with_shape(3, size(2, 8)).await?;
     fill(&old, &client).await?;
     client.put_with(PutRequest { key: "expiring".into(), ttl_ms: 3_600_000, ..Default::default() }).await?;
     let sent_at_ms = moment().await?;
@@ -76,7 +76,7 @@ async fn from_3_nodes_with_8_shards_into_5_with_16() -> TestResult {
     let contents = old.contents().await?;
     old.kill9_all().await?;
 
-    let (new, client) = TestCluster::with_shape(5, 16).await?;
+    let (new, client) = TestCluster::with_shape(5, size(5, 16)).await?;
     let origin = new.command_line().json(&["restore", &url]).await?;
     assert_eq!(origin["backup_number"], 1);
     assert_eq!(new.contents().await?, contents);
@@ -89,7 +89,7 @@ async fn from_3_nodes_with_8_shards_into_5_with_16() -> TestResult {
     assert!(new.command_line().fails(&["restore", &url]).await?.contains("this cluster has keys"));
     assert!(new.command_line().fails(&["backup", "create", &url]).await?.contains("has the backups of cluster"));
     eventually("the replicas have spread", async || check_replicated(&client, &[1, 2, 3, 4, 5]).await).await?;
-    assert_eq!(verify(&client, vec![]).await?.len(), 17);
+    assert_eq!(verify(&client, vec![]).await?.len(), size(6, 17));
     new.command_line().succeeds(&["cluster", "verify"]).await?;
     Ok(())
 }

@@ -9,6 +9,7 @@ use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::{check_even, set};
 use cirrus_tests::replicas::verify;
 use cirrus_tests::steady_load::SteadyLoad;
+use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
 
 use crate::operators_see_what_is_wrong::wait_for_warning;
@@ -31,7 +32,8 @@ async fn crash(cluster: &mut TestCluster, load: &SteadyLoad, node_id: u64) -> Re
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn from_one_node_to_five_and_back_to_three_with_kills_in_between() -> TestResult {
-    let mut cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 8, ..ClusterOptions::default() }).await?;
+    let mut cluster =
+        TestCluster::start(ClusterOptions { nodes: 1, shards: size(5, 8), ..ClusterOptions::default() }).await?;
     let load = SteadyLoad::start(&cluster).await?;
     for (added, killed) in [([2, 3], 1), ([4, 5], 4)] {
         for node_id in added {

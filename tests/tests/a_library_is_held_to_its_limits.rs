@@ -36,8 +36,8 @@ struct Fixture {
 
 impl Fixture {
     async fn start() -> Result<Fixture> {
-        // A call may run for ten times its CPU limit, so this setting lets it sleep for five seconds.
-        let config = "[limits]\ncall_cpu_ms = 500\n".to_owned();
+        // A call may run for ten times its CPU limit, so this setting lets it sleep for half a minute.
+        let config = "[limits]\ncall_cpu_ms = 3000\n".to_owned();
         let cluster = TestCluster::start(ClusterOptions { config, ..Default::default() }).await?;
         cluster.wait_spread().await?;
         assert_eq!(cluster.leader_of_shard(1).await?, cluster.leader_of_shard(4).await?);
@@ -74,7 +74,7 @@ impl Fixture {
 async fn beyond_its_number_of_calls_they_are_refused_at_once() -> TestResult {
     let fixture = Fixture::start().await?;
     let nodes = &fixture.nodes;
-    let source = "function hold(key) _sleep(4) return 'slept' end function quick(key) return 'quick' end";
+    let source = "function hold(key) _sleep(25) return 'slept' end function quick(key) return 'quick' end";
     nodes[0].upload("held", source).await?;
     nodes[0].upload("other", source).await?;
     for outcome in fixture.beside_another("held.quick").await? {

@@ -46,7 +46,8 @@ async fn assert_refuses(node: &NodeClient, key: &str) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_survivor_of_three_serves_stale_reads_only() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions::failover(1)).await?;
-    cluster.node(1)?.put("kept", "value").await?;
+    let client = cluster.client(true).await?;
+    client.put("kept", "value").await?;
     // The survivor is a follower in the first round and the leader in the second, because the two refuse requests for different reasons.
     for leader_survives in [false, true] {
         let leader = cluster.leader_of_shard(1).await?;
@@ -75,9 +76,9 @@ async fn one_survivor_of_three_serves_stale_reads_only() -> TestResult {
         }
         cluster.wait_ready().await?;
         // The refused put may have taken effect later. The key must have one of the two values, and accept writes.
-        let value = node.value("kept").await?;
+        let value = eventually("the survivor reads again", async || Ok(node.value("kept").await?)).await?;
         assert!(value == Some(b"value".to_vec()) || value == Some(b"never".to_vec()), "found {value:?}");
-        node.put("kept", "value").await?;
+        client.put("kept", "value").await?;
     }
     Ok(())
 }
@@ -86,9 +87,15 @@ async fn one_survivor_of_three_serves_stale_reads_only() -> TestResult {
 async fn a_leader_that_is_cut_off_refuses_while_the_others_go_on() -> TestResult {
     let options = ClusterOptions { network: true, ..ClusterOptions::failover(1) };
     let cluster = TestCluster::start(options).await?;
+    cluster.wait_spread().await?;
     let leader = cluster.leader_of_shard(1).await?;
     let cut_off = cluster.node(leader)?;
-    cut_off.put("split", "before").await?;
+    eventually("the leader has the value", async || {
+        cut_off.put("split", "before").await?;
+        ensure!(cut_off.get("split", ReadConsistency::Stale).await?.found);
+        Ok(())
+    })
+    .await?;
 
     cluster.network()?.isolate(leader);
     let cut_at = Instant::now();

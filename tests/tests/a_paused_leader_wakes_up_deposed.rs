@@ -21,8 +21,11 @@ async fn a_read_sent_to_it_while_it_slept_is_not_stale() -> TestResult {
         let leader = cluster.leader_of_shard(1).await?;
         // The client connects before the pause, so that the requests below are in the node's socket when the node resumes.
         let sleeper = NodeClient::new(&cluster.endpoint(leader)?, Duration::from_secs(20))?;
-        sleeper.put("watched", format!("old {round}")).await?;
-        sleeper.value("watched").await?;
+        eventually("the leader takes a write, and a read", async || {
+            sleeper.put("watched", format!("old {round}")).await?;
+            Ok(sleeper.value("watched").await?)
+        })
+        .await?;
 
         cluster.pause(leader)?;
         let next = cluster.next_leader_of_shard(1, leader).await?;
@@ -62,7 +65,7 @@ async fn a_read_sent_to_it_while_it_slept_is_not_stale() -> TestResult {
             eventually("the shard serves reads", async || Ok(cluster.node(next)?.value("written").await?)).await?;
         assert!(!acknowledged || written.is_some(), "the woken leader acknowledged a write that is lost");
         cluster.wait_ready().await?;
-        cluster.node(next)?.delete("written").await?;
+        cluster.client(true).await?.delete("written").await?;
     }
     Ok(())
 }

@@ -94,7 +94,7 @@ async fn scans_see_all_shards_in_key_order() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_page_is_bounded_by_bytes_as_well() -> TestResult {
-    let cluster = TestCluster::one_node().await?;
+    let cluster = TestCluster::of_any_size().await?;
     let node = cluster.node(1)?;
     for number in 0..20 {
         node.put(&format!("big/{number:02}"), vec![b'x'; 300_000]).await?;

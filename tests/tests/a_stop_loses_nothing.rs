@@ -53,6 +53,17 @@ pub(crate) fn pinned(node: NodeClient, client: u64, ends: Arc<AtomicBool>) -> Jo
     })
 }
 
+/// Waits until the shards have applied some more of the pinned clients' writes.
+async fn wait_for_writes(cluster: &TestCluster) -> Result<()> {
+    let applied = async || cluster.metric(1, "cirrus_proposals_applied_total").await;
+    let before = applied().await?;
+    eventually("the clients write", async || {
+        ensure!(applied().await? >= before + 60.0);
+        Ok(())
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_that_node_alone_know_what_became_of_each_request() -> TestResult {
     let mut cluster = TestCluster::three_nodes().await?;
@@ -64,7 +75,7 @@ async fn clients_of_that_node_alone_know_what_became_of_each_request() -> TestRe
     let mut took = Vec::new();
     for node_id in [1, 2, 3, 1, 2, 3] {
         cluster.wait_ready().await?;
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        wait_for_writes(&cluster).await?;
         let told = Instant::now();
         let exit = cluster.stop(node_id).await?;
         took.push(told.elapsed());
@@ -174,7 +185,7 @@ async fn all_nodes_stop_together_and_lose_nothing() -> TestResult {
     for client in 0..PINNED * 3 {
         clients.push(pinned(cluster.node(client % 3 + 1)?, client, ends.clone()));
     }
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    wait_for_writes(&cluster).await?;
     let took = cluster.stop_all().await?;
     eprintln!("three nodes stopped in {took:?}");
     ends.store(true, Ordering::Relaxed);

@@ -15,14 +15,14 @@ use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::wait::eventually;
 use tonic::{Code, Status};
 
-/// The procedure `spin` never ends unless the key's value is "well". The procedure `hold` can sleep for 4 s, because a call may run for ten
-/// times its CPU limit (`call_cpu_ms`).
+/// The procedure `spin` never ends unless the key's value is "well". The procedure `hold` sleeps for 15 s, which needs a CPU limit
+/// (`call_cpu_ms`) of more than a tenth of that.
 const LIBRARY: &str = "
     function spin(key)
         if kv.get(key) == 'well' then return 'well' end
         while true do end
     end
-    function hold(key) _sleep(4) return 'slept' end
+    function hold(key) _sleep(15) return 'slept' end
     function quick(key) return 'quick' end
 ";
 
@@ -124,7 +124,8 @@ async fn until_it_is_well_again_or_another_version_is_active() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn its_calls_do_not_wait_for_the_shard() -> TestResult {
-    let cluster = TestCluster::start(ClusterOptions { config: CONFIG.to_owned(), ..Default::default() }).await?;
+    let config = CONFIG.replace("call_cpu_ms = 500", "call_cpu_ms = 1600");
+    let cluster = TestCluster::start(ClusterOptions { config, ..Default::default() }).await?;
     cluster.wait_spread().await?;
     let node = NodeClient::new(&cluster.endpoint(1)?, Duration::from_secs(20))?;
     node.upload("loops", LIBRARY).await?;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use cirrus_client::Client;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
@@ -41,7 +41,7 @@ async fn each_node_in_turn_loses_its_disk_while_clients_write() -> TestResult {
     });
     // Each node loses its data once, even node 1, which chose the cluster's id.
     for node_id in cluster.node_ids() {
-        writers.wait_for(size(300, 500)).await?;
+        writers.wait_for(500).await?;
         cluster.kill9(node_id).await?;
         cluster.wipe(node_id)?;
         writers.wait_for(size(50, 200)).await?;
@@ -66,11 +66,17 @@ async fn each_node_in_turn_loses_its_disk_while_clients_write() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_wiped_nodes_never_make_a_quorum_that_has_forgotten() -> TestResult {
-    let mut cluster = TestCluster::start(ClusterOptions { shards: 1, ..ClusterOptions::default() }).await?;
-    cluster.node(1)?.put("key", "kept").await?;
-    // Waits until node 1 has recorded on disk that the value is committed. Otherwise, node 1 could not serve the value after its restart,
-    // because there would be no majority.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // With these timeouts, a wrong quorum would have time to form during the pauses below.
+    let mut cluster = TestCluster::start(ClusterOptions::failover(1)).await?;
+    let is_kept = async |cluster: &TestCluster| {
+        let stale = cluster.node(1)?.get("key", cirrus_proto::v1::ReadConsistency::Stale).await?;
+        ensure!(stale.value == "kept", "{stale:?}");
+        Ok(())
+    };
+    cluster.client(true).await?.put("key", "kept").await?;
+    // A stop flushes the value to node 1's state. Otherwise, it could not serve the value after its restart, without a majority.
+    eventually("node 1 has the value", async || is_kept(&cluster).await).await?;
+    cluster.stop(1).await?;
     // After two of three disks are lost, one node has the only copy of the data, but cannot know that.
     cluster.kill9_all().await?;
     cluster.wipe(2)?;
@@ -84,9 +90,9 @@ async fn two_wiped_nodes_never_make_a_quorum_that_has_forgotten() -> TestResult 
         assert!(answer.is_err(), "node {node_id} took a write: {answer:?}");
     }
     cluster.start_again(1)?;
+    eventually("node 1 serves its copy", async || is_kept(&cluster).await).await?;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let stale = cluster.node(1)?.get("key", cirrus_proto::v1::ReadConsistency::Stale).await?;
-    assert_eq!(stale.value, "kept", "the last copy is left alone");
+    is_kept(&cluster).await.context("the last copy is left alone")?;
     Ok(())
 }
 

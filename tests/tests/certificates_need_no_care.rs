@@ -36,7 +36,7 @@ async fn renewal_and_rotation_fail_no_request() -> TestResult {
         std::process::Command::new("cp").arg("-r").arg(cluster.certificates("node-3")?).arg(&old).status()?.success()
     );
     let old = cluster.config_as(&Credentials { directory: Some(old), ..Credentials::default() })?;
-    let old = Client::connect(cirrus_client::ClientConfig { timeout: Duration::from_secs(2), ..old }).await?;
+    let old = Client::connect(old).await?;
     old.put("before", "the rotation").await?;
     let (load, old_token) = (SteadyLoad::start(&cluster).await?, cirrus.token(&[]).await?);
     let (with_old_token, began_ms) = (cluster.client_with_token(&old_token).await?, moment().await?);
@@ -51,6 +51,7 @@ async fn renewal_and_rotation_fail_no_request() -> TestResult {
     })
     .await?;
     assert_eq!((&status["authority"], &status["rotating"]), (&2.into(), &false.into()));
+    let old = old.with_timeout(Duration::from_secs(2));
     assert!(old.put("before", "the rotation").await.is_err(), "an open connection keeps a certificate valid");
     assert!(with_old_token.put("after", "the rotation").await.is_err(), "a former node could have forged this token");
     with_new_token.put("after", "the rotation").await?;

@@ -28,8 +28,9 @@ async fn writes_resume_and_nothing_acknowledged_is_lost() -> TestResult {
             pause: Duration::from_millis(size(25, 2)),
         };
         // Each round has its own history, which must begin with keys that have no value.
+        let client = cluster.client(true).await?;
         for key in &keys {
-            cluster.node(1)?.delete(key).await?;
+            client.delete(key.clone()).await?;
         }
         let running = workload.start(Access::Nodes(cluster.all_nodes()?));
         running.wait_for_operations(size(400, 4000)).await?;

@@ -24,7 +24,7 @@ const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tokyo_cabinet");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn from_each_source() -> TestResult {
-    let cluster = TestCluster::one_node().await?;
+    let cluster = TestCluster::of_any_size().await?;
     let cirrus = cluster.command_line();
     let folder = cluster.directory()?;
     text(&cirrus).await?;

@@ -52,7 +52,7 @@ async fn a_copy_of_a_running_node_takes_nothing_from_it() -> TestResult {
             cluster.node(2)?.put(&format!("key{nth}"), "value").await?;
         }
         // Waits until node 2 has reported the end of its log to the others, which happens once a second.
-        tokio::time::sleep(Duration::from_millis(1500)).await;
+        tokio::time::sleep(Duration::from_millis(2500)).await;
         let (join, address) = (cluster.endpoint(1)?, cluster.endpoint(2)?);
         let listen = ["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"];
         let arguments = [&["--node-id", "2", "--data-dir", &copied, "--join", &join], &listen[..]].concat();

@@ -199,7 +199,11 @@ async fn count_in_order(client: &Client, address: String, ends: &AtomicBool) -> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelines_keep_their_order_and_fail_no_request() -> TestResult {
-    let (cluster, client) = start(3, 1, "").await?;
+    // No request may fail, so no election may happen.
+    let timeouts = [("CIRRUS_REPLICATION_ELECTION_MIN_MS", "2000"), ("CIRRUS_REPLICATION_ELECTION_MAX_MS", "3000")];
+    let environment = timeouts.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    let cluster = TestCluster::start(ClusterOptions { shards: 1, environment, ..Default::default() }).await?;
+    let client = cluster.client(true).await?;
     let ends = AtomicBool::new(false);
     let counting = try_join_all(cluster.endpoints().into_iter().map(|address| count_in_order(&client, address, &ends)));
     let splitting = async {

@@ -8,13 +8,17 @@ use anyhow::{Context as _, Result, ensure};
 use cirrus_tests::cluster::{TestCluster, cirrus_binary};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::sql::{database, statement};
+use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-/// Number of rows. Each is one kilobyte long, so the result is several times larger than the limit on a message.
-const ROWS: usize = 20_000;
+/// Number of rows. Each is one kilobyte long, so the result is larger than the limit on a message.
+fn rows() -> usize {
+    size(6000, 20_000)
+}
+
 const WITHIN: Duration = Duration::from_secs(60);
 
 fn numbered(rows: usize) -> String {
@@ -43,13 +47,13 @@ async fn run(cluster: &TestCluster, arguments: &[&str], input: &str) -> Result<(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_of_them_or_an_error() -> TestResult {
-    let cluster = TestCluster::one_node().await?;
+    let cluster = TestCluster::of_any_size().await?;
     let create = vec![statement("CREATE TABLE t (a)", []), statement("INSERT INTO t VALUES (1)", [])];
     cluster.node(1)?.execute_sql(&database("ada", "book"), create, None).await?;
     let query = ["sql", "query", "ada/book"];
 
     // Prints a table. Columns are as wide as the widest cell so far, so later rows may be wider.
-    let (code, output, errors) = run(&cluster, &[&query[..], &[&numbered(ROWS)]].concat(), "").await?;
+    let (code, output, errors) = run(&cluster, &[&query[..], &[&numbered(rows())]].concat(), "").await?;
     assert_eq!((code, &errors[..]), (0, ""));
     let mut lines = output.lines();
     assert_eq!(lines.next().map(str::trim_end), Some("n    v"));
@@ -61,18 +65,18 @@ async fn all_of_them_or_an_error() -> TestResult {
         assert!(text.trim_start() == "x".repeat(1000), "{line}");
         assert!(count < 200 || line.find('x') >= Some(5), "row {count} is not below those before it: {line}");
     }
-    assert_eq!(count, ROWS);
+    assert_eq!(count, rows());
 
     // A reader that pauses, such as a pager, gets all rows.
     let paused = "set -o pipefail; \"$0\" sql query ada/book \"$1\" | (sleep 4; wc -l)";
     let mut shell = Command::new("bash");
-    shell.args(["-c", paused]).arg(cirrus_binary()?).arg(numbered(ROWS));
+    shell.args(["-c", paused]).arg(cirrus_binary()?).arg(numbered(rows()));
     let output = shell.env("CIRRUS_ENDPOINTS", cluster.endpoints().join(",")).output().await?;
     assert!(output.status.success(), "{output:?}");
-    assert_eq!(String::from_utf8(output.stdout)?.trim().parse::<usize>()?, ROWS + 1);
+    assert_eq!(String::from_utf8(output.stdout)?.trim().parse::<usize>()?, rows() + 1);
 
     // A large result is printed as one JSON object, with the same structure as a small one.
-    let numbers = numbered(ROWS);
+    let numbers = numbered(rows());
     let two = [&query[..], &["SELECT a FROM t", &numbers, "-o", "json"]].concat();
     let (code, output, errors) = run(&cluster, &two, "").await?;
     assert_eq!((code, &errors[..]), (0, ""));
@@ -80,12 +84,15 @@ async fn all_of_them_or_an_error() -> TestResult {
     assert_eq!(answer["results"][0]["rows"].to_string(), "[[1]]");
     let large = answer["results"][1].as_object().context("an object")?;
     assert_eq!(large.keys().collect::<Vec<_>>(), ["columns", "rows", "affected_rows", "last_insert_rowid"]);
-    let rows = large["rows"].as_array().context("rows")?;
-    assert!(rows.len() == ROWS && rows.iter().zip(1..).all(|(row, n)| row[0] == n && row[1].to_string().len() == 1002));
+    let listed = large["rows"].as_array().context("rows")?;
+    assert!(
+        listed.len() == rows()
+            && listed.iter().zip(1..).all(|(row, n)| row[0] == n && row[1].to_string().len() == 1002)
+    );
 
     // If an error occurs after some printed rows, the exit code is 2, the reason is printed, and the JSON object is incomplete.
     let fails =
-        numbered(ROWS).replace("SELECT n,", "SELECT CASE n WHEN 4000 THEN abs(-9223372036854775808) ELSE n END,");
+        numbered(rows()).replace("SELECT n,", "SELECT CASE n WHEN 4000 THEN abs(-9223372036854775808) ELSE n END,");
     for format in ["table", "json"] {
         let (code, output, errors) = run(&cluster, &[&query[..], &[&fails, "-o", format]].concat(), "").await?;
         assert!(code == 2 && errors.contains("SQL_INVALID"), "{code}: {errors}");
@@ -103,13 +110,13 @@ async fn all_of_them_or_an_error() -> TestResult {
     // exist.
     let script = format!(
         "{};\nWITH c(n) AS (VALUES (7)) INSERT INTO t SELECT n FROM c;\nSELECT sum(a) AS sum FROM t;\n",
-        numbered(ROWS)
+        numbered(rows())
     );
     let (code, output, errors) = run(&cluster, &["sql", "shell", "ada/book"], &script).await?;
     assert!(code == 0 && errors.contains("1 row changed"), "{code}: {errors}");
     let lines: Vec<&str> = output.lines().collect();
-    assert_eq!(lines.len(), 1 + ROWS + 2);
-    assert_eq!(lines[1 + ROWS..], ["sum", "8"]);
+    assert_eq!(lines.len(), 1 + rows() + 2);
+    assert_eq!(lines[1 + rows()..], ["sum", "8"]);
     let (code, output, errors) = run(&cluster, &["sql", "shell", "nobody/book"], "SELECT 1 AS one").await?;
     assert_eq!((code, &output[..], &errors[..]), (0, "one\n1\n", ""));
     Ok(())

@@ -36,7 +36,7 @@ async fn a_request_that_waits_can_be_interrupted() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lightclouds_client_is_a_page() -> TestResult {
     let python = with_cirrus().await?;
-    let cluster = TestCluster::one_node().await?;
+    let cluster = TestCluster::of_any_size().await?;
     let endpoints = cluster.endpoints().join(",");
     CommandLine::at(endpoints.clone()).succeeds(&["proc", "upload", "--shipped", "lightcloud"]).await?;
     let mut command = Command::new(python);

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_a_session_on_the_command_line() -> TestResult {
-    let cluster = TestCluster::one_node().await?;
+    let cluster = TestCluster::of_any_size().await?;
     let cirrus = cluster.command_line();
     let folder = cluster.directory()?;
     statements(&cirrus).await?;

@@ -25,7 +25,7 @@ async fn run(cluster: &TestCluster, paths: &[&Path]) -> Result<(i32, String)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn and_what_differs_is_shown() -> TestResult {
-    let cluster = TestCluster::one_node().await?;
+    let cluster = TestCluster::of_any_size().await?;
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("sql_logic");
     let (code, output) = run(&cluster, &[&folder]).await?;
     assert_eq!(code, 0, "{output}");
