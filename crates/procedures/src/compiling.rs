@@ -35,6 +35,8 @@ pub(crate) fn bytecode(source: &[u8], levels: Levels) -> mlua::Result<Vec<u8>> {
     // Omit type information, since only native code would use it.
     let compiler =
         Compiler::new().set_optimization_level(optimization).set_debug_level(levels.debug).set_type_info_level(0);
+    // A direct call of the built-in function would bypass its replacement in the prelude.
+    let compiler = compiler.set_disabled_builtins(["tonumber"]);
     match has_directives(source) {
         true => compiler.compile([NO_DIRECTIVES, source].concat()),
         false => compiler.compile(source),

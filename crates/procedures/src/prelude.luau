@@ -102,6 +102,19 @@ function math.randomseed(seed)
     return randomseed(seed)
 end
 
+-- Luau's own function returns nil for an `integer`, so that `tonumber(id) or 0` would be 0. One that a double might not hold exactly
+-- stays as it is, because a rounded id would be somebody else's.
+local integer_to_number, abs = integer.tonumber, math.abs
+function globals.tonumber(...)
+    local value = ...
+    local number = tonumber(...)
+    if number or type(value) ~= "integer" then
+        return number
+    end
+    number = integer_to_number(value)
+    return if abs(number) < 2 ^ 53 then number else value
+end
+
 -- Lua 5.1 programs often request a garbage collection. It is not needed here, since Cirrus collects garbage itself.
 function globals.collectgarbage(option)
     return if option == "count" then gcinfo() else 0

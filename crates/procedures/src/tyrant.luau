@@ -8,7 +8,7 @@ local error, type, pcall, select, rawlen, rawget = error, type, pcall, select, r
 local sort, insert = table.sort, table.insert
 local page, stash_page, is_stale, leave = internal.page, internal.stash_page, internal.is_stale, internal.leave
 local text, load = internal.text, internal._eval
-local get = globals._get
+local get, as_list = globals._get, globals.json.array
 
 -- Calls visit(key, value) for each pair, in the order of the keys, until `visit` returns false or nil. Returns false if `visit`
 -- ended the loop, and true otherwise. Pairs are read in pages. If `visit` writes a key in the part of the page that the loop has
@@ -142,7 +142,7 @@ end
 
 -- The result lists the elements in the order in which they first appear.
 function globals._union(...)
-    local seen, result = {}, {}
+    local seen, result = {}, as_list({})
     for _, array in arrays(...) do
         for i = 1, rawlen(array) do
             local element = text(rawget(array, i))
@@ -170,7 +170,7 @@ function globals._isect(...)
             end
         end
     end
-    local result = {}
+    local result = as_list({})
     for _, element in order do
         if counts[element] == rawlen(given) then
             insert(result, element)

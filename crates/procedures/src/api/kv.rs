@@ -32,7 +32,7 @@ use cirrus_proto::v1::IncrementRequest;
 use cirrus_proto::{Failure, Reason};
 use mlua::{Lua, Table, Value};
 
-use super::{Access, Answer, Operation, Raised, expect_text, one, prefix_end, string};
+use super::{Access, Answer, Operation, Raised, expect_text, one, prefix_end, pure, string};
 use crate::text::{exact_integer, integer, type_name};
 
 pub(crate) const OPERATIONS: &[Operation] = &[
@@ -171,7 +171,7 @@ fn scan(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         start = from;
     }
 
-    let pairs = lua.create_table()?;
+    let pairs = pure::list(lua)?;
     let (mut count, mut bytes) = (0, 0);
     let mut next: Option<Bytes> = None;
     if end.as_ref().is_none_or(|end| start < *end) {

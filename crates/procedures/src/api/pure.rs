@@ -14,6 +14,9 @@ use crate::budget::CpuBudget;
 use crate::surroundings::Surroundings;
 use crate::trouble::OUT_OF_MEMORY;
 
+/// The name of [`Context::array`] in the virtual machine's registry.
+const ARRAY: &str = "json.array";
+
 /// The resources of the running call: its CPU time, the limit on its memory outside the heap (equal to the heap's limit), and the source of
 /// random numbers.
 pub(crate) struct Bounds {
@@ -98,6 +101,13 @@ pub(super) fn functions() -> impl Iterator<Item = &'static PureFunction> {
     json::FUNCTIONS.iter().chain(crypto::FUNCTIONS).chain(sql::FUNCTIONS)
 }
 
+/// Creates a table that is marked as a JSON array, so that it remains a list if it is empty.
+pub(super) fn list(lua: &Lua) -> mlua::Result<Table> {
+    let list = lua.create_table()?;
+    list.set_metatable(Some(lua.named_registry_value(ARRAY)?))?;
+    Ok(list)
+}
+
 /// A result for the script.
 pub(crate) enum Returned {
     Value(Value),
@@ -116,6 +126,7 @@ pub(crate) fn install(
 ) -> mlua::Result<Arc<Context>> {
     let array = lua.create_table()?;
     array.set_readonly(true);
+    lua.set_named_registry_value(ARRAY, &array)?;
     let context = Arc::new(Context { bounds: Arc::clone(bounds), array, place: place.clone() });
     for function in functions() {
         let context = Arc::clone(&context);

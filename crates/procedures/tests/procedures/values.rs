@@ -78,6 +78,41 @@ fn large_integers_stay_exact_through_arithmetic_keys_and_json() {
 }
 
 #[test]
+fn tonumber_neither_loses_nor_rounds_an_integer() {
+    let mut shard = Shard::new();
+    let large = (1_i64 << 53) + 1;
+    for (body, expected) in [
+        ("return tonumber(a) or 0", LuaValue::from(large)),
+        ("local convert = tonumber return convert(a, 10) or 0", large.into()),
+        ("return tonumber(integer.create(5)) + 1", 6.into()),
+        (
+            "return {tonumber('ff', 16), tonumber(' 1.5 '), tonumber('x') or 0, tonumber(nil) or 0}",
+            list([255.into(), 1.5.into(), 0.into(), 0.into()]),
+        ),
+    ] {
+        assert_eq!(run(&mut shard, body, &[large.into()]), Ok(expected), "{body}");
+    }
+}
+
+#[test]
+fn an_empty_list_from_the_api_remains_a_list() {
+    let mut shard = Shard::new();
+    for call in [
+        "kv.scan('none')",
+        "kv.scan('b', {stop = 'a'})",
+        "_fwmkeys('none')",
+        "_misc('getlist', 'none')",
+        "_unpack('i', '')",
+        "_ucs('')",
+        "_isect({1}, {2})",
+        "_union()",
+    ] {
+        let body = format!("local found = {call} return {{found, json.encode(found)}}");
+        assert_eq!(run(&mut shard, &body, &[]), Ok(list([list([]), "[]".into()])), "{call}");
+    }
+}
+
+#[test]
 fn a_nil_inside_is_json_null() {
     let mut shard = Shard::new();
     let holes = list([1.into(), LuaValue::nil()]);

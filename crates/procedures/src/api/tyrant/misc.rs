@@ -26,7 +26,7 @@ use mlua::{Lua, Table, Value};
 
 use super::iteration::{advance, jump};
 use super::{records, regex};
-use crate::api::{Access, Answer, MANY, Operation, Raised, check_budget, expect_text, one};
+use crate::api::{Access, Answer, MANY, Operation, Raised, check_budget, expect_text, one, pure};
 use crate::text::text;
 
 pub(super) const OPERATIONS: &[Operation] = &[Operation::global("_misc", 1..=MANY, misc)];
@@ -39,7 +39,7 @@ const CHECK_ARGUMENTS: usize = 1024;
 fn misc(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let name = expect_text(lua, "name", &arguments[0])?;
     let given = flattened(access, lua, &arguments[1..])?;
-    let list = lua.create_table()?;
+    let list = pure::list(lua)?;
     let first = given.first();
     let done = match (name.strip_prefix(b"$").unwrap_or(&name), &*given) {
         (b"put", [key, value, ..]) => is_true(records::put(access, lua, &[key.clone(), value.clone()])?),

@@ -16,7 +16,7 @@ use mlua::{Lua, Table, Value};
 
 use super::number;
 use super::output::Output;
-use crate::api::{Access, Answer, MANY, Operation, Raised, check_budget, expect_text, one, string};
+use crate::api::{Access, Answer, MANY, Operation, Raised, check_budget, expect_text, one, pure, string};
 
 pub(super) const OPERATIONS: &[Operation] =
     &[Operation::global("_pack", 1..=MANY, pack), Operation::global("_unpack", 2..=2, unpack)];
@@ -93,7 +93,7 @@ fn unpack(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer
         Value::Nil => Default::default(),
         bytes => expect_text(lua, "bytes", bytes)?,
     };
-    let numbers = lua.create_table()?;
+    let numbers = pure::list(lua)?;
     let mut left = &*bytes;
     for (letter, count) in formats(&format) {
         check_budget(access.budget)?;

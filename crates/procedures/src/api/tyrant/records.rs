@@ -4,7 +4,7 @@ use bytes::Bytes;
 use mlua::{Lua, Value};
 
 use super::expect_number;
-use crate::api::{Access, Answer, Operation, Raised, check_budget, expect_text, kv, one, prefix_end};
+use crate::api::{Access, Answer, Operation, Raised, check_budget, expect_text, kv, one, prefix_end, pure};
 use crate::text::{integer, type_name};
 
 pub(super) const OPERATIONS: &[Operation] = &[
@@ -126,7 +126,7 @@ fn forward_matching_keys(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Va
             usize::try_from(most).ok()
         }
     };
-    let keys = lua.create_table()?;
+    let keys = pure::list(lua)?;
     let mut count = 0;
     if most != Some(0) {
         access.scan(&prefix, prefix_end(&prefix).as_deref(), |key, _value| {

@@ -6,7 +6,7 @@ use mlua::{Lua, Value};
 
 use super::number;
 use super::output::Output;
-use crate::api::{Access, Answer, Operation, Raised, check_budget, expect_text, one, string};
+use crate::api::{Access, Answer, Operation, Raised, check_budget, expect_text, one, pure, string};
 
 pub(super) const OPERATIONS: &[Operation] = &[
     Operation::global("_split", 1..=2, split),
@@ -34,7 +34,7 @@ fn split(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer 
             }
         }
     }
-    let parts = lua.create_table()?;
+    let parts = pure::list(lua)?;
     for (index, part) in text.split(|&byte| is_delimiter[usize::from(byte)]).enumerate() {
         if index % CHECK_ELEMENTS == 0 {
             check_budget(access.budget)?;
@@ -84,7 +84,7 @@ fn code_units(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> An
         return one(string(lua, String::from_utf16_lossy(&units).as_bytes())?);
     }
     let text = expect_text(lua, "text", &arguments[0])?;
-    let units = lua.create_table()?;
+    let units = pure::list(lua)?;
     for (index, unit) in String::from_utf8_lossy(&text).encode_utf16().enumerate() {
         if index % CHECK_ELEMENTS == 0 {
             check_budget(access.budget)?;
