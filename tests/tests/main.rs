@@ -49,6 +49,7 @@ mod every_shard_elects_a_leader;
 mod every_user_has_databases;
 mod faults_keep_histories_linearizable;
 mod hostile_input_is_survived;
+mod http_conditions_and_ranges_follow_the_standard;
 mod idle_shards_sleep;
 mod installing_needs_no_compiler;
 mod keys_and_certificates_survive_accidents;

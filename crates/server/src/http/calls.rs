@@ -13,7 +13,8 @@ use cirrus_proto::v1::{CallRequest, LuaValue};
 use serde_json::Value;
 
 use super::asked::{Asked, Gateway};
-use super::keys::{consistency, json_line, refuse_conditions};
+use super::conditions::refuse_conditions;
+use super::keys::{consistency, json_line};
 use super::problem::Problem;
 
 /// The header with the version of the library that ran.

@@ -7,6 +7,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::HeaderName;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use cirrus_proto::change_json::change_to_json;
@@ -17,14 +18,22 @@ use prost::Message as _;
 use tonic::Status;
 
 use super::asked::{Asked, Gateway, single};
+use super::conditions::untagged;
 use super::problem::{self, Problem};
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+/// Proxies hold an answer back until a buffer is full, in order to store or compress it. nginx obeys the last of these headers, and others
+/// `no-transform`. Their idle timeouts do not end a stream, since it has a message every few seconds even without changes.
+const HEADERS: [(HeaderName, &str); 3] = [
+    (CONTENT_TYPE, "text/event-stream"),
+    (CACHE_CONTROL, "no-cache, no-store, no-transform"),
+    (HeaderName::from_static("x-accel-buffering"), "no"),
+];
 /// Larger changes are sent without their values. Each watcher gets its own JSON, which can be six times as large as the bytes.
 const CHANGE_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) fn routes() -> Router<std::sync::Arc<Gateway>> {
-    Router::new().route("/v1/watch", get(watch))
+    Router::new().route("/v1/watch", get(watch).route_layer(from_fn(untagged)))
 }
 
 async fn watch(mut asked: Asked) -> Result<Response, Problem> {
@@ -36,12 +45,14 @@ async fn watch(mut asked: Asked) -> Result<Response, Problem> {
     let request = WatchRequest { prefix, position: String::from_utf8_lossy(position).into_owned(), batch_size: 1 };
     let messages = asked.services()?.key_value.watch(asked.request(request)).await?.into_inner();
     let events = messages.map(|message| Ok::<_, Infallible>(event(message)));
-    Ok(([(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-store")], Body::from_stream(events)).into_response())
+    Ok((HEADERS, Body::from_stream(events)).into_response())
 }
 
 /// An event without data only moves the position. JSON without indentation has no line breaks.
 fn event(message: Result<WatchResponse, Status>) -> String {
     match message {
+        // A sign of life before the first position is known. An empty id would make a browser forget the position that it has.
+        Ok(WatchResponse { changes, position }) if changes.is_empty() && position.is_empty() => ":\n\n".to_owned(),
         Ok(WatchResponse { changes, position }) => {
             let data: String = changes.into_iter().map(|change| format!("data: {}\n", to_json(change))).collect();
             format!("id: {position}\n{data}\n")
@@ -60,4 +71,14 @@ fn to_json(mut change: Change) -> serde_json::Value {
         key["value"] = serde_json::Value::Null;
     }
     object
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sign_of_life_never_clears_a_browsers_position() {
+        assert_eq!(event(Ok(WatchResponse::default())), ":\n\n");
+    }
 }

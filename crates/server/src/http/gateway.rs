@@ -18,12 +18,14 @@ use std::sync::Arc;
 use axum::Router;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Method, Uri};
+use axum::middleware::from_fn;
 use axum::response::IntoResponse;
 use axum::routing::{any, get};
 use cirrus_proto::v1::StatusScope;
 use cirrus_proto::{Failure, Reason};
 
 use super::asked::{Asked, Gateway};
+use super::conditions::untagged;
 use super::problem::Problem;
 use super::{calls, events, keys};
 
@@ -33,8 +35,8 @@ pub(crate) fn router(gateway: Gateway) -> Router {
         .merge(keys::routes())
         .merge(calls::routes())
         .merge(events::routes())
-        .route("/v1/status", get(status))
-        .route("/v1/openapi.json", get(describe))
+        .route("/v1/status", get(status).route_layer(from_fn(untagged)))
+        .route("/v1/openapi.json", get(describe).route_layer(from_fn(untagged)))
         .route("/v1/{*path}", any(nothing))
         .method_not_allowed_fallback(wrong_method)
         .with_state(Arc::new(gateway))

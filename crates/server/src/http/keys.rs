@@ -2,24 +2,28 @@
 
 use axum::Router;
 use axum::body::Body;
-use axum::http::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, X_CONTENT_TYPE_OPTIONS};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use axum::http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_TYPE, ETAG, X_CONTENT_TYPE_OPTIONS};
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
+use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use cirrus_proto::json::pair_to_json;
 use cirrus_proto::v1::key_value_server::KeyValue as _;
 use cirrus_proto::v1::write_condition::Kind;
 use cirrus_proto::v1::{
-    DeleteRequest, GetRequest, IncrementRequest, PutRequest, ReadConsistency, ScanRequest, ScanResponse, WriteCondition,
+    DeleteRequest, GetRequest, IncrementRequest, PutRequest, ReadConsistency, RequestId, ScanRequest, ScanResponse,
+    WriteCondition,
 };
 use cirrus_proto::{Failure, Reason};
 use futures::StreamExt as _;
 use serde_json::json;
 use tonic::Status;
 
-use super::asked::{Asked, Gateway, single};
+use super::asked::{Asked, Gateway};
+use super::conditions::{Conditions, Written, refuse_conditions, untagged};
 use super::parameters::Parameters;
 use super::problem::{self, Problem, etag};
+use super::ranges;
 
 /// The header with the time at which a value expires, in Unix milliseconds.
 const EXPIRES_AT: HeaderName = HeaderName::from_static("cirrus-expires-at-ms");
@@ -28,25 +32,32 @@ const FLAGS: HeaderName = HeaderName::from_static("cirrus-flags");
 
 pub(super) fn routes() -> Router<std::sync::Arc<Gateway>> {
     Router::new()
-        .route("/v1/keys", get(list))
+        .route("/v1/keys", get(list).route_layer(from_fn(untagged)))
         .route("/v1/keys/{key}", get(read).put(write).delete(remove))
         .route("/v1/keys/{key}/increment", post(increment))
 }
 
-async fn read(mut asked: Asked) -> Result<Response, Problem> {
+async fn read(method: Method, mut asked: Asked) -> Result<Response, Problem> {
     let consistency = consistency(&mut asked.parameters)?;
     asked.parameters.end()?;
+    let conditions = Conditions::of(&asked.headers)?;
     let request = asked.request(GetRequest { key: asked.name()?, consistency: consistency.into() });
     let found = asked.services()?.key_value.get(request).await?.into_inner();
     if !found.found {
         return Err(absent());
     }
+    conditions.check_read(found.version)?;
     let etag = etag(found.version);
-    let mut response = match asked.headers.get(IF_NONE_MATCH) {
-        Some(known) if *known == etag => StatusCode::NOT_MODIFIED.into_response(),
-        _ => found.value.into_response(),
+    let mut response = if conditions.is_known(found.version) {
+        // Without the value's length, the answer to HEAD would state a length of 0.
+        (StatusCode::NOT_MODIFIED, [(CONTENT_LENGTH, found.value.len())]).into_response()
+    } else if method == Method::GET {
+        ranges::answer(&asked.headers, &etag, found.value)
+    } else {
+        found.value.into_response()
     };
     let headers = response.headers_mut();
+    headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     headers.insert(ETAG, etag);
     headers.insert(FLAGS, found.flags.into());
     if found.expires_at_ms != 0 {
@@ -61,30 +72,40 @@ async fn write(mut asked: Asked) -> Result<Response, Problem> {
     let ttl_ms = asked.parameters.parsed("ttl_ms", "a number of milliseconds")?.unwrap_or(0);
     let flags = asked.parameters.parsed("flags", "a number of 32 bits")?.unwrap_or(0);
     asked.parameters.end()?;
-    let request = PutRequest {
-        key: asked.name()?,
-        value: asked.body.clone(),
-        ttl_ms,
-        flags,
-        condition: condition(&asked.headers)?,
-        request_id: asked.request_id()?,
+    ranges::refuse_part(&asked.headers)?;
+    let (asked, key, id) = (&asked, &asked.name()?, &asked.request_id()?);
+    let put = move |condition, sequence| async move {
+        let request_id = id.clone().map(|id| RequestId { sequence, ..id });
+        let request = PutRequest { key: key.clone(), value: asked.body.clone(), ttl_ms, flags, condition, request_id };
+        let answer = asked.services()?.key_value.put(asked.request(request)).await?.into_inner();
+        Ok(Written { applied: answer.applied, version: answer.version })
     };
-    let answer = asked.services()?.key_value.put(asked.request(request)).await?.into_inner();
-    if !answer.applied {
-        return Err(Failure::condition_failed(answer.version).into());
+    let Written { applied, version } = Conditions::of(&asked.headers)?.write(put).await?;
+    if !applied {
+        return Err(Failure::condition_failed(version).into());
     }
-    Ok(([(ETAG, etag(answer.version))], json_line(&json!({ "version": answer.version }))).into_response())
+    Ok(([(ETAG, etag(version))], json_line(&json!({ "version": version }))).into_response())
 }
 
 async fn remove(asked: Asked) -> Result<Response, Problem> {
     asked.parameters.end()?;
-    let condition = condition(&asked.headers)?;
-    let request = DeleteRequest { key: asked.name()?, condition, request_id: asked.request_id()? };
-    let answer = asked.services()?.key_value.delete(asked.request(request)).await?.into_inner();
-    match (answer.deleted, condition) {
-        (true, _) => Ok(StatusCode::NO_CONTENT.into_response()),
-        (false, Some(_)) => Err(Failure::condition_failed(answer.version).into()),
-        (false, None) => Err(absent()),
+    let (asked, key, id) = (&asked, &asked.name()?, &asked.request_id()?);
+    let delete = move |condition: Option<WriteCondition>, sequence| async move {
+        // A delete takes no `if_absent`. Version 0 means the same.
+        let condition = condition.map(|condition| match condition.kind {
+            Some(Kind::IfAbsent(_)) => WriteCondition { kind: Some(Kind::IfVersion(0)) },
+            _ => condition,
+        });
+        let request_id = id.clone().map(|id| RequestId { sequence, ..id });
+        let request = DeleteRequest { key: key.clone(), condition, request_id };
+        let answer = asked.services()?.key_value.delete(asked.request(request)).await?.into_inner();
+        Ok(Written { applied: answer.deleted, version: answer.version })
+    };
+    match Conditions::of(&asked.headers)?.write(delete).await? {
+        Written { applied: true, .. } => Ok(StatusCode::NO_CONTENT.into_response()),
+        // Conditions count only for a request that would succeed without them.
+        Written { version: 0, .. } => Err(absent()),
+        Written { version, .. } => Err(Failure::condition_failed(version).into()),
     }
 }
 
@@ -143,72 +164,6 @@ pub(super) fn consistency(parameters: &mut Parameters) -> Result<ReadConsistency
     }
 }
 
-/// Reads a write's condition from the headers. `If-Match: "7"` requires that the key's value has version 7, `If-Match: *` that the key
-/// has a value, and `If-None-Match: *` that it has none.
-fn condition(headers: &HeaderMap) -> Result<Option<WriteCondition>, Failure> {
-    let kind = match (single(headers, &IF_MATCH)?, single(headers, &IF_NONE_MATCH)?) {
-        (None, None) => return Ok(None),
-        (Some(_), Some(_)) => return Err(Failure::invalid_field("if-match", "If-None-Match is given as well")),
-        (None, Some(any)) if any == "*" => Kind::IfAbsent(true),
-        (None, Some(other)) => {
-            return Err(Failure::invalid_field(
-                "if-none-match",
-                format!("{other:?} is not *, the only one for writes"),
-            ));
-        }
-        (Some(any), None) if any == "*" => Kind::IfPresent(true),
-        (Some(tag), None) => {
-            let version = tag.to_str().ok().and_then(|tag| tag.trim_matches('"').parse().ok());
-            let problem =
-                || Failure::invalid_field("if-match", format!("{tag:?} is not a version such as \"7\", or *"));
-            Kind::IfVersion(version.ok_or_else(problem)?)
-        }
-    };
-    Ok(Some(WriteCondition { kind: Some(kind) }))
-}
-
-/// Refuses a condition on a request that does not support conditions. If the condition were ignored, the request could change a key that it
-/// must not change.
-pub(super) fn refuse_conditions(headers: &HeaderMap) -> Result<(), Failure> {
-    match [IF_MATCH, IF_NONE_MATCH].into_iter().find(|name| headers.contains_key(name)) {
-        None => Ok(()),
-        Some(name) => Err(Failure::invalid_field(name.as_str(), "only PUT and DELETE take conditions")),
-    }
-}
-
 fn absent() -> Problem {
     Failure::new(Reason::KeyNotFound, "the key has no value").into()
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-
-    use super::*;
-
-    fn of(headers: &[(HeaderName, &'static str)]) -> Result<Option<Kind>, Failure> {
-        let mut map = HeaderMap::new();
-        for (name, value) in headers {
-            map.append(name, HeaderValue::from_static(value));
-        }
-        Ok(condition(&map)?.and_then(|condition| condition.kind))
-    }
-
-    #[test]
-    fn headers_become_the_conditions_of_a_write() {
-        assert_eq!(of(&[]).unwrap(), None);
-        assert_eq!(of(&[(IF_MATCH, "\"7\"")]).unwrap(), Some(Kind::IfVersion(7)));
-        assert_eq!(of(&[(IF_MATCH, "7")]).unwrap(), Some(Kind::IfVersion(7)));
-        assert_eq!(of(&[(IF_MATCH, "*")]).unwrap(), Some(Kind::IfPresent(true)));
-        assert_eq!(of(&[(IF_NONE_MATCH, "*")]).unwrap(), Some(Kind::IfAbsent(true)));
-        for wrong in [
-            &[(IF_MATCH, "W/\"7\"")][..],
-            &[(IF_MATCH, "\"1\", \"2\"")],
-            &[(IF_MATCH, "\"1\""), (IF_MATCH, "\"2\"")],
-            &[(IF_NONE_MATCH, "\"7\"")],
-            &[(IF_MATCH, "*"), (IF_NONE_MATCH, "*")],
-        ] {
-            assert_eq!(of(wrong).unwrap_err().reason, Reason::InvalidField, "{wrong:?}");
-        }
-    }
 }

@@ -10,12 +10,14 @@
 
 mod asked;
 mod calls;
+mod conditions;
 mod events;
 mod gateway;
 mod hosts;
 mod keys;
 mod parameters;
 mod problem;
+mod ranges;
 mod sphivedb;
 mod whole_bodies;
 

@@ -1,6 +1,6 @@
 //! Formats failures for HTTP as `application/problem+json` (RFC 9457). They contain the reasons from `docs/errors.md`.
 
-use axum::http::header::{CONTENT_TYPE, ETAG, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::header::{CONTENT_TYPE, ETAG, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use cirrus_proto::{Failure, Reason};
@@ -70,6 +70,9 @@ fn status_of(failure: &Failure) -> StatusCode {
         (Reason::MethodNotAllowed, _) => StatusCode::METHOD_NOT_ALLOWED,
         (Reason::DiskFull, _) => StatusCode::INSUFFICIENT_STORAGE,
         (Reason::ValueTooLarge | Reason::WriteSetTooLarge, _) => StatusCode::PAYLOAD_TOO_LARGE,
+        (Reason::InvalidField, _) if failure.metadata.get("field").is_some_and(|field| field == RANGE.as_str()) => {
+            StatusCode::RANGE_NOT_SATISFIABLE
+        }
         (_, Code::InvalidArgument | Code::OutOfRange) => StatusCode::BAD_REQUEST,
         (_, Code::Unauthenticated) => StatusCode::UNAUTHORIZED,
         (_, Code::PermissionDenied) => StatusCode::FORBIDDEN,

@@ -1,0 +1,205 @@
+//! Conditional requests (RFC 9110, section 13). A value's entity tag is its version in quotes.
+//!
+//! Values have no date of modification, so `If-Modified-Since` and `If-Unmodified-Since` are ignored, as the standard demands.
+
+use axum::extract::Request;
+use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
+use axum::http::{HeaderMap, HeaderName, StatusCode};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
+use cirrus_proto::v1::WriteCondition;
+use cirrus_proto::v1::write_condition::Kind;
+use cirrus_proto::{Failure, Reason};
+
+use super::problem::Problem;
+
+/// Maximum number of times that a write is proposed. Only an `If-None-Match` with a version from the future, or a long `If-Match` whose
+/// versions appear one after another, needs more than two.
+const ATTEMPTS_MAX: u64 = 16;
+
+/// Stands for the version of something that has no entity tag. No value has it.
+const UNTAGGED: u64 = u64::MAX;
+
+/// The value of `If-Match` or `If-None-Match`.
+#[derive(Debug, PartialEq)]
+enum Tags {
+    Any,
+    /// Tags that are no versions are left out, since they match nothing.
+    Versions(Vec<u64>),
+}
+
+impl Tags {
+    /// Returns `None` if the header is missing. Weak tags count only if `weak` is set.
+    fn of(headers: &HeaderMap, name: &HeaderName, weak: bool) -> Result<Option<Tags>, Failure> {
+        let lines: Vec<&[u8]> = headers.get_all(name).iter().map(|line| line.as_bytes().trim_ascii()).collect();
+        match lines[..] {
+            [] => return Ok(None),
+            [b"*"] => return Ok(Some(Tags::Any)),
+            _ => {}
+        }
+        let list = lines.join(&b',');
+        let malformed = || {
+            let given = String::from_utf8_lossy(&list);
+            Failure::invalid_field(
+                name.as_str(),
+                format!("{given:?} is neither * nor a list of versions such as \"7\""),
+            )
+        };
+        let (mut versions, mut rest) = (Vec::new(), &list[..]);
+        while let Some(start) = rest.iter().position(|byte| !b", \t".contains(byte)) {
+            let (is_weak, tag, behind) = first_tag(&rest[start..]).ok_or_else(malformed)?;
+            rest = behind.trim_ascii_start();
+            if rest.first().is_some_and(|byte| *byte != b',') {
+                return Err(malformed());
+            }
+            versions.extend(version_in(tag).filter(|_| weak || !is_weak));
+        }
+        Ok(Some(Tags::Versions(versions)))
+    }
+
+    /// `version` is 0 if there is no value.
+    fn match_version(&self, version: u64) -> bool {
+        match self {
+            Tags::Any => version != 0,
+            Tags::Versions(versions) => versions.contains(&version),
+        }
+    }
+}
+
+/// Returns whether the list's first tag is weak, the text between its quotes, and the rest of the list.
+fn first_tag(list: &[u8]) -> Option<(bool, &[u8], &[u8])> {
+    // Shells remove quotes, so digits alone are accepted, too.
+    let digits = list.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    if digits > 0 {
+        return Some((false, &list[..digits], &list[digits..]));
+    }
+    let weak = list.strip_prefix(b"W/");
+    let opened = weak.unwrap_or(list).strip_prefix(b"\"")?;
+    let end = opened.iter().position(|byte| *byte == b'"')?;
+    Some((weak.is_some(), &opened[..end], &opened[end + 1..]))
+}
+
+/// Tags are compared as text, so "07" is not version 7.
+fn version_in(tag: &[u8]) -> Option<u64> {
+    let version = str::from_utf8(tag).ok()?.parse().ok()?;
+    (matches!(tag[0], b'1'..=b'9') && version != UNTAGGED).then_some(version)
+}
+
+/// The conditions of a request.
+#[derive(Debug)]
+pub(super) struct Conditions {
+    if_match: Option<Tags>,
+    if_none_match: Option<Tags>,
+}
+
+/// What became of a write.
+pub(super) struct Written {
+    pub(super) applied: bool,
+    /// The version that was written, or else the one that was found. 0 if there is no value.
+    pub(super) version: u64,
+}
+
+impl Conditions {
+    /// Fails with INVALID_FIELD if a header is malformed.
+    pub(super) fn of(headers: &HeaderMap) -> Result<Conditions, Failure> {
+        Ok(Conditions {
+            if_match: Tags::of(headers, &IF_MATCH, false)?,
+            if_none_match: Tags::of(headers, &IF_NONE_MATCH, true)?,
+        })
+    }
+
+    fn must_match(&self, version: u64) -> bool {
+        self.if_match.as_ref().is_none_or(|tags| tags.match_version(version))
+    }
+
+    /// Whether a client that reads has this version already, and gets status 304.
+    pub(super) fn is_known(&self, version: u64) -> bool {
+        self.if_none_match.as_ref().is_some_and(|tags| tags.match_version(version))
+    }
+
+    fn hold(&self, version: u64) -> bool {
+        self.must_match(version) && !self.is_known(version)
+    }
+
+    /// Fails with CONDITION_FAILED if a client that reads wants another version.
+    pub(super) fn check_read(&self, version: u64) -> Result<(), Failure> {
+        if self.must_match(version) {
+            return Ok(());
+        }
+        let failure = Failure::new(Reason::ConditionFailed, format!("the key has a value of version {version}"));
+        Err(failure.with("version", version))
+    }
+
+    /// Makes a write if the conditions hold. A shard checks only one version at a time, so if a list allows the version that the shard has
+    /// found instead, the write is proposed again. `propose` gets the attempt's number, counted from 1, as its request id's sequence: a
+    /// retry then gets the same answers in the same order, and writes nothing.
+    pub(super) async fn write<F: Future<Output = Result<Written, Problem>>>(
+        &self,
+        propose: impl Fn(Option<WriteCondition>, u64) -> F,
+    ) -> Result<Written, Problem> {
+        let mut kind = self.first_guess();
+        for attempt in 1..=ATTEMPTS_MAX {
+            let written = propose(kind.map(|kind| WriteCondition { kind: Some(kind) }), attempt).await?;
+            // A deletion is not applied if there is no value, even if its condition holds.
+            let held = matches!(kind, None | Some(Kind::IfAbsent(_))) && written.version == 0;
+            if written.applied || held || !self.hold(written.version) {
+                return Ok(written);
+            }
+            kind = self.once_found(written.version);
+        }
+        let problem =
+            format!("the key changed {ATTEMPTS_MAX} times while its conditions were checked; nothing was written");
+        Err(Failure::new(Reason::ConditionFailed, problem).into())
+    }
+
+    /// Returns a condition for the shard that implies the request's.
+    fn first_guess(&self) -> Option<Kind> {
+        match (&self.if_match, &self.if_none_match) {
+            (None, None) => None,
+            (None, Some(_)) => Some(Kind::IfAbsent(true)),
+            (Some(Tags::Any), None) => Some(Kind::IfPresent(true)),
+            // This cannot hold, but the shard's answer has the key's version.
+            (Some(Tags::Any), Some(_)) => Some(Kind::IfVersion(UNTAGGED)),
+            (Some(Tags::Versions(versions)), _) => {
+                let newest = versions.iter().copied().filter(|version| self.hold(*version)).max();
+                Some(Kind::IfVersion(newest.unwrap_or(UNTAGGED)))
+            }
+        }
+    }
+
+    /// Like `first_guess`, after the shard has found a version that the conditions allow.
+    fn once_found(&self, found: u64) -> Option<Kind> {
+        // Versions only grow, so one that the key has passed will not come back.
+        let passed =
+            matches!(&self.if_none_match, Some(Tags::Versions(versions)) if versions.iter().all(|one| *one < found));
+        match &self.if_match {
+            None if passed => None,
+            Some(Tags::Any) if passed => Some(Kind::IfPresent(true)),
+            _ if found == 0 => Some(Kind::IfAbsent(true)),
+            _ => Some(Kind::IfVersion(found)),
+        }
+    }
+}
+
+/// Applies a GET request's conditions to an answer that has no entity tag, such as a list.
+pub(super) async fn untagged(request: Request, next: Next) -> Result<Response, Problem> {
+    let conditions = Conditions::of(request.headers());
+    let response = next.run(request).await;
+    if !response.status().is_success() {
+        return Ok(response);
+    }
+    let conditions = conditions?;
+    if !conditions.must_match(UNTAGGED) {
+        return Err(Failure::new(Reason::ConditionFailed, "only the values of keys have versions").into());
+    }
+    Ok(if conditions.is_known(UNTAGGED) { StatusCode::NOT_MODIFIED.into_response() } else { response })
+}
+
+/// Refuses a condition on a request that does not support conditions. If the condition were ignored, the request could change a key that it
+/// must not change.
+pub(super) fn refuse_conditions(headers: &HeaderMap) -> Result<(), Failure> {
+    match [IF_MATCH, IF_NONE_MATCH].into_iter().find(|name| headers.contains_key(name)) {
+        None => Ok(()),
+        Some(name) => Err(Failure::invalid_field(name.as_str(), "POST takes no conditions")),
+    }
+}
