@@ -14,6 +14,7 @@
 //! - [`pages`] runs the commands in the documentation, as its readers would;
 //! - [`sql`] sends requests for SQLite databases to one node;
 //! - [`sql_logic`] runs SQL logic tests on a cluster and on plain SQLite, and compares the answers;
+//! - [`random_database`] makes up SQLite databases, and questions about them;
 //! - [`workload`] runs many concurrent clients, and records a [`history`];
 //! - [`writers`] runs clients that write while a test causes faults, and counts the acknowledged writes;
 //! - [`checker`] decides whether a history is linearizable.
@@ -38,6 +39,7 @@ pub mod pages;
 pub mod placement;
 mod ports;
 pub mod python;
+pub mod random_database;
 pub mod replicas;
 pub mod secure_setup;
 pub mod shards;

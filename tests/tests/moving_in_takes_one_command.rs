@@ -174,11 +174,11 @@ async fn databases(cirrus: &CommandLine, folder: &Path) -> TestResult {
     let found = cirrus.json(&["sql", "query", "bob/notes", "SELECT x FROM t"]).await?;
     assert_eq!(found["results"][0]["rows"], json!([["bob notes"]]));
 
-    // The import is refused, because it would lose changes that SQLite has not written to the database's file yet.
+    // The import is refused, because SQLite would discard this log, and the changes that it was meant to contain.
     std::fs::write(folder.join("ada/notes.db-wal"), "changes")?;
     let refused = import(&[]).await?;
     assert!(
-        refused.code == 2 && refused.errors.contains("ada/notes.db-wal: the database is incomplete"),
+        refused.code == 2 && refused.errors.contains("ada/notes.db: the -wal file beside it is damaged"),
         "{refused:?}"
     );
     let error = cirrus.fails(&["import", "databases", path, "--pattern", "{user}.{dbname}"]).await?;

@@ -22,6 +22,7 @@ mod moments;
 mod output;
 mod scheduling;
 mod schema_directory;
+mod sqlite_file;
 mod version;
 
 use std::process::ExitCode;

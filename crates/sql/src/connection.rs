@@ -39,7 +39,7 @@ const LIMITS: &[(Limit, i32)] = &[
 pub(crate) enum Purpose {
     /// Requests to a database.
     Requests,
-    /// Checking and converting a file. VACUUM, which converts the file, attaches a second database.
+    /// Checking and converting a file. VACUUM INTO, which converts the file, attaches a second database.
     Import,
 }
 

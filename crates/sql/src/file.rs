@@ -13,7 +13,7 @@ use crate::running::Reads;
 #[derive(Debug)]
 pub(crate) enum File {
     Pages(Pages),
-    /// A whole file in memory. It is used for imports, since they change the page size.
+    /// A whole file in memory. It is used for imports, whose pages are not stored yet.
     Image(Vec<u8>),
 }
 

@@ -36,6 +36,7 @@ pub(crate) fn define(connection: &Connection, value_bytes: usize) -> Result<()> 
             })?;
         }
     }
+    crate::percentile::define(connection, flags)?;
     let flags = flags | FunctionFlags::SQLITE_RESULT_SUBTYPE;
     connection.create_scalar_function(c"json_patch", 2, flags, |context: &mut Context<'_>| {
         bounded(context, "SELECT json_patch(?1, ?2)").map(|patched| (patched, Some(JSON_SUBTYPE)))

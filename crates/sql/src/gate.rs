@@ -113,6 +113,10 @@ impl Gate {
     }
 
     pub(crate) fn decide(&self, asked: &AuthContext<'_>) -> Authorization {
+        // `CREATE TABLE temp.t` is announced like any other table, except for the database's name.
+        if asked.database_name == Some("temp") && matches!(asked.action, AuthAction::Insert { .. }) {
+            self.noticed.set(Noticed { temporary: true, ..self.noticed.get() });
+        }
         let refused = match self.mode.get() {
             Mode::Internal => None,
             Mode::Client { read_only } => self.check(&asked.action, read_only),

@@ -47,6 +47,29 @@ impl Drop for Allowance {
     }
 }
 
+/// Memory outside SQLite that counts towards this thread's allowance, until this value is dropped.
+#[derive(Default)]
+pub(crate) struct Reserved(i64);
+
+impl Reserved {
+    /// Returns false if the allowance does not have that many bytes left.
+    pub(crate) fn grow(&mut self, bytes: usize) -> bool {
+        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+        let fits = NET.get().saturating_add(bytes) <= LIMIT.get();
+        if fits {
+            NET.set(NET.get() + bytes);
+            self.0 += bytes;
+        }
+        fits
+    }
+}
+
+impl Drop for Reserved {
+    fn drop(&mut self) {
+        NET.set(NET.get() - self.0);
+    }
+}
+
 /// SQLite's own allocator, which still does the actual work.
 struct Inner {
     malloc: unsafe extern "C" fn(c_int) -> *mut c_void,

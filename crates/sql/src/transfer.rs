@@ -2,8 +2,6 @@
 
 use std::fmt;
 use std::ops::ControlFlow;
-use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_engine::{Transaction, View};
@@ -12,16 +10,11 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
-use crate::budget::Budget;
-use crate::connection::{Purpose, open};
-use crate::file::File;
+use crate::conversion::convert;
 use crate::keys::{entry_key, page_key, page_prefix};
-use crate::memory::Allowance;
-use crate::running::{Committed, Reads, Running, run};
-use crate::schema::quoted;
-use crate::session::Session;
+use crate::running::{Committed, Reads};
 use crate::stored::{Changes, entry, live_entry, new_generation, not_found};
-use crate::{DatabaseId, Databases, page, trouble};
+use crate::{DatabaseId, Databases, page};
 
 /// The first bytes of a SQLite file.
 const MAGIC: &[u8; 16] = b"SQLite format 3\0";
@@ -76,7 +69,7 @@ pub fn export(
     Ok(())
 }
 
-/// A file that has been checked, and converted to this cluster's page size.
+/// A file that has been checked, and converted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Import {
     image: Bytes,
@@ -115,10 +108,10 @@ impl fmt::Debug for Import {
 }
 
 impl Import {
-    /// Checks a file with SQLite's integrity check, and rewrites it with VACUUM, which drops deleted data and sets the page size to
-    /// `limits.page_bytes`. Takes up to `limits.import_cpu_ms`, so do not call it on an executor's thread.
+    /// Checks a file with SQLite's integrity check, and rewrites it without deleted data, in pages of `limits.page_bytes`. Takes up to
+    /// `limits.import_cpu_ms`, so do not call it on an executor's thread.
     ///
-    /// Accepts a file in WAL mode, but does not import changes that are still in the separate WAL file.
+    /// Accepts a file in WAL mode. The caller must have merged the separate WAL file into it.
     ///
     /// Fails with `DATABASE_INVALID`, with `DATABASE_TOO_LARGE`, and with reasons `SQL_*` if a limit is exceeded.
     pub fn prepare(file: &[u8], limits: &SqlLimits) -> Result<Import, Failure> {
@@ -127,34 +120,14 @@ impl Import {
         if actual > limit {
             return Err(Failure::too_large(Reason::DatabaseTooLarge, "file", actual, limit));
         }
-        check_header(file)?;
+        let file = without_excess(file);
+        let page_bytes = check_header(file)?;
         let mut image = file.to_vec();
         image[WRITE_VERSION_AT] = ROLLBACK_JOURNAL;
         image[READ_VERSION_AT] = ROLLBACK_JOURNAL;
-        let killed = AtomicBool::new(false);
-        let running = Running::without_shard(image, Budget::new(Duration::from_millis(limits.import_cpu_ms), &killed));
-        // VACUUM needs memory for the new database, for the journal, which contains the old pages, and for the changed pages.
-        let _allowance = Allowance::begin(limits.memory_bytes + 4 * limits.database_bytes);
-        run(&running, || {
-            let connection = open(limits.page_bytes, Purpose::Import, limits)
-                .map_err(|error| trouble::failure(&error, &running, limits))?;
-            let session = Session::new(&connection, &running, limits);
-            let found = session.rows("PRAGMA integrity_check(1)", [], |row| row.get::<_, String>(0))?;
-            if found != ["ok"] {
-                return Err(Failure::new(Reason::DatabaseInvalid, found.join("; ")));
-            }
-            check_values(&session, limits)?;
-            session.internal(&format!("PRAGMA auto_vacuum = NONE; PRAGMA page_size = {}; VACUUM", limits.page_bytes))
-        })
-        .map_err(as_invalid)?;
-        let File::Image(image) = running.file.into_inner() else {
-            return Err(Failure::internal("an import's image became pages"));
-        };
-        check_header(&image).map_err(Failure::internal)?;
-        if page_bytes(&image) != Some(limits.page_bytes) {
-            return Err(Failure::internal("an import was not brought to pages of this cluster's size"));
-        }
-        Ok(Import { image: image.into(), page_bytes: limits.page_bytes, token: new_generation() })
+        let image = convert(image, page_bytes, limits).map_err(as_invalid)?;
+        let page_bytes = check_header(&image).map_err(Failure::internal)?;
+        Ok(Import { image: image.into(), page_bytes, token: new_generation() })
     }
 
     /// Returns the database's size, in bytes.
@@ -241,22 +214,6 @@ impl Databases {
     }
 }
 
-/// Refuses a file if one of its values is too long for statements on this cluster.
-fn check_values(session: &Session<'_>, limits: &SqlLimits) -> Result<(), Failure> {
-    let tables = "SELECT t.name, c.name FROM pragma_table_list t JOIN pragma_table_xinfo(t.name) c \
-                  WHERE t.schema = 'main' AND t.type IN ('table', 'shadow') AND c.hidden = 0 AND t.name <> 'sqlite_schema'";
-    let columns = session.rows(tables, [], |row| Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?)))?;
-    for (table, column) in columns {
-        let sql = format!("SELECT coalesce(max(octet_length({})), 0) FROM {}", quoted(&column), quoted(&table));
-        let longest = session.rows(&sql, [], |row| row.get::<_, u32>(0))?.into_iter().max().unwrap_or(0) as usize;
-        if longest > limits.value_bytes {
-            let field = format!("a value of column {column} of table {table}");
-            return Err(Failure::too_large(Reason::SqlTooLarge, &field, longest, limits.value_bytes));
-        }
-    }
-    Ok(())
-}
-
 fn check_part(part: &ImportPart, limits: &SqlLimits) -> Result<(), Failure> {
     let page_bytes = part.page_bytes as usize;
     if !page_bytes.is_power_of_two() || !(512..=65_536).contains(&page_bytes) {
@@ -279,8 +236,17 @@ fn check_part(part: &ImportPart, limits: &SqlLimits) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Refuses a file that SQLite would treat as empty or truncated.
-fn check_header(file: &[u8]) -> Result<(), Failure> {
+/// Leaves out what follows the pages that the header counts. SQLite ignores it, too.
+fn without_excess(file: &[u8]) -> &[u8] {
+    let field = |at: usize| Some(u32::from_be_bytes(*file.get(at..)?.first_chunk()?));
+    let is_counted = field(CHANGE_COUNTER_AT) == field(VERSION_VALID_FOR_AT);
+    let page_count = field(PAGE_COUNT_AT).filter(|count| is_counted && *count > 0);
+    let counted = page_count.zip(page_bytes(file)).and_then(|(count, bytes)| file.get(..count as usize * bytes));
+    counted.unwrap_or(file)
+}
+
+/// Returns the size of a file's pages. Refuses a file that SQLite would treat as empty or truncated.
+fn check_header(file: &[u8]) -> Result<usize, Failure> {
     let invalid = |problem: String| Failure::new(Reason::DatabaseInvalid, problem);
     if file.len() < HEADER_BYTES || !file.starts_with(MAGIC) {
         return Err(invalid("the file does not begin as a SQLite database does".to_owned()));
@@ -291,7 +257,7 @@ fn check_header(file: &[u8]) -> Result<(), Failure> {
     if !file.len().is_multiple_of(page_bytes) {
         return Err(invalid(format!("the file has {} bytes, which are not whole pages of {page_bytes}", file.len())));
     }
-    Ok(())
+    Ok(page_bytes)
 }
 
 fn page_bytes(file: &[u8]) -> Option<usize> {
@@ -307,6 +273,10 @@ fn page_bytes(file: &[u8]) -> Option<usize> {
 fn as_invalid(failure: Failure) -> Failure {
     match failure.reason {
         Reason::SqlTimeout | Reason::SqlMemory | Reason::SqlTooLarge | Reason::DatabaseTooLarge => failure,
+        // An import's statements are allowed everything, unless SQLite's question cannot be read.
+        Reason::SqlNotAllowed => {
+            Failure::new(Reason::DatabaseInvalid, "the name of a table, column, index or view is not UTF-8")
+        }
         _ => Failure { reason: Reason::DatabaseInvalid, ..failure },
     }
 }

@@ -77,7 +77,7 @@ pub(crate) enum SqlCommand {
         database: DatabaseArguments,
         file: PathBuf,
     },
-    /// Open an interactive SQL shell with a history. Commands: .tables, .schema, .dump, .help, .quit.
+    /// Open an interactive SQL shell with a history. Commands: .tables, .schema, .dump, .bail, .help, .quit.
     Shell {
         #[command(flatten)]
         database: DatabaseArguments,

@@ -5,8 +5,9 @@ use std::process::ExitCode;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
 use cirrus_client::json::{pair_to_json, to_json};
-use cirrus_client::v1::{MissedTicks, ScanRequest, SqlDatabaseInfo, SqlExportRequest, SqlListRequest};
+use cirrus_client::v1::{MissedTicks, ScanRequest, SqlDatabase, SqlDatabaseInfo, SqlExportRequest, SqlListRequest};
 use cirrus_client::{Client, ClientError, Reason};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
@@ -151,21 +152,9 @@ impl Export {
 
 /// Returns `None` if the database was removed after it was listed.
 async fn database(client: &Client, info: SqlDatabaseInfo) -> Result<Option<Line>, CommandError> {
-    let (database, mut migration) = (info.database.unwrap_or_default(), info.migration);
-    let exporting = async {
-        loop {
-            let file = client
-                .export_database(SqlExportRequest { database: Some(database.clone()), ..Default::default() })
-                .await?;
-            // If the database was upgraded meanwhile, the number may not belong to the file, and an import would repeat a migration.
-            let now = client.describe_database(database.clone()).await?.info.unwrap_or_default().migration;
-            if std::mem::replace(&mut migration, now) == now {
-                return Ok::<_, ClientError>(file);
-            }
-        }
-    };
-    match exporting.await {
-        Ok(file) => Ok(Some(Line::Database {
+    let database = info.database.unwrap_or_default();
+    match file_and_migration(client, &database, info.migration).await {
+        Ok((file, migration)) => Ok(Some(Line::Database {
             user: Text(database.user),
             dbname: database.dbname,
             dbfile: database.dbfile,
@@ -175,6 +164,23 @@ async fn database(client: &Client, info: SqlDatabaseInfo) -> Result<Option<Line>
         Err(error) if error.reason() == Some(Reason::DatabaseNotFound) => Ok(None),
         Err(error) => {
             Err(CommandError::from(error).map_message(|text| format!("{}: {text}", output::database_name(&database))))
+        }
+    }
+}
+
+/// Returns a database's file, and the number of the last migration that this file has had. `migration` is that number at an earlier time.
+pub(super) async fn file_and_migration(
+    client: &Client,
+    database: &SqlDatabase,
+    mut migration: u64,
+) -> Result<(Bytes, u64), ClientError> {
+    loop {
+        let request = SqlExportRequest { database: Some(database.clone()), ..Default::default() };
+        let file = client.export_database(request).await?;
+        // If the database was upgraded meanwhile, the number may not belong to the file, and an import would repeat a migration.
+        let now = client.describe_database(database.clone()).await?.info.unwrap_or_default().migration;
+        if std::mem::replace(&mut migration, now) == now {
+            return Ok((file, migration));
         }
     }
 }

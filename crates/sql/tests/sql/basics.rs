@@ -377,3 +377,15 @@ fn several_requests_of_one_transaction_see_each_other_and_go_together() {
         .unwrap();
     assert_eq!(shard.query(&book(), "SELECT v FROM t").unwrap().rows, [[Cell::Integer(1)], [Cell::Integer(3)]]);
 }
+
+#[test]
+fn a_table_in_the_schema_temp_ends_with_its_request() {
+    let mut shard = Shard::new();
+    shard.sql(&book(), "CREATE TABLE t (n)").unwrap();
+    for create in
+        ["CREATE TABLE temp.t (n)", "CREATE VIEW TEMP.t AS SELECT 1", "CREATE VIRTUAL TABLE temp.t USING fts5(n)"]
+    {
+        shard.sql(&book(), create).unwrap();
+        assert!(shard.sql(&book(), "SELECT name FROM temp.sqlite_schema").unwrap().rows.is_empty(), "{create}");
+    }
+}

@@ -9,7 +9,7 @@ use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_sql::{Cell, DatabaseId, Import, ListFilter, Removal, Request, Statement, export, list};
 use rusqlite::Connection;
 
-use crate::shard::{Shard, book, text};
+use crate::shard::{AMPLE, Shard, book, text};
 
 fn exported(shard: &Shard, id: &DatabaseId) -> Vec<u8> {
     let mut file = Vec::new();
@@ -238,6 +238,33 @@ fn files_of_every_kind_are_imported() {
         let (_folder, connection) = opened(&exported(&shard, &id));
         assert_eq!(strings(&connection, "PRAGMA integrity_check"), ["ok"], "{before}");
     }
+}
+
+#[test]
+fn an_import_keeps_rowids_and_what_refers_to_them() {
+    let mut file = made(
+        "CREATE TABLE doc (body); INSERT INTO doc (rowid, body) VALUES (2, 'banana'), (3, 'cherry'); \
+         CREATE VIRTUAL TABLE s USING fts4(body, content='doc'); INSERT INTO s (s) VALUES ('rebuild'); \
+         INSERT INTO doc VALUES ('not in the index')",
+    );
+    file.extend(b"what SQLite ignores");
+    let mut shard = Shard::new();
+    imported(&mut shard, &book(), &file, 3000);
+    let found = shard.query(&book(), "SELECT rowid, body FROM s WHERE s MATCH 'banana'").unwrap();
+    assert_eq!(found.rows, [[Cell::Integer(2), text("banana")]]);
+}
+
+#[test]
+fn a_file_that_fits_only_in_its_own_pages_keeps_them() {
+    let file = made(
+        "CREATE TABLE t (v); WITH RECURSIVE r(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM r LIMIT 350) \
+         INSERT INTO t SELECT zeroblob(520) FROM r",
+    );
+    let mut shard = Shard::with_limits(SqlLimits { database_bytes: 256 * 1024, ..AMPLE });
+    imported(&mut shard, &book(), &file, 10_000);
+    shard.sql(&book(), "INSERT INTO t VALUES (1)").unwrap();
+    let found = shard.query(&book(), "SELECT count(*), page_size FROM t, pragma_page_size").unwrap();
+    assert_eq!(found.rows, [[Cell::Integer(351), Cell::Integer(4096)]]);
 }
 
 #[test]

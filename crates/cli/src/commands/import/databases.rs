@@ -1,7 +1,6 @@
 //! Imports databases from SQLite files, or from SPHiveDB's files, each of which contains many databases.
 
 use std::fs;
-use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,6 +16,7 @@ use super::source::{Content, ENTRY_BYTES_MAX, Entry, Sink, Source, Stored};
 use super::tokyo_cabinet::TokyoCabinet;
 use crate::failure::CommandError;
 use crate::output::{at, database_name};
+use crate::sqlite_file;
 
 /// Number of files sent at the same time. A node accepts this many by default (`sql.imports`).
 const IMPORTS_AT_ONCE: usize = 4;
@@ -25,9 +25,6 @@ const ATTEMPTS: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(250);
 /// How long to wait for another import of the same database. After this time without progress, the cluster lets a new one replace it.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(10);
-/// The suffixes of the logs that SQLite leaves next to a database that was not closed properly. Without its log, the database's file may
-/// lack changes, or contain half a transaction.
-const LOGS: [&str; 2] = ["-wal", "-journal"];
 
 /// A database's name, and the contents of its SQLite file.
 #[derive(Clone, Debug, PartialEq)]
@@ -131,7 +128,11 @@ impl Source for DatabaseFiles {
                 Some(Err(problem)) => return Ok(self.entry(Err(at(&place, problem)))),
             };
             if !self.pattern.of_tokyo_cabinet {
-                let content = read(&place).map(|file| DatabaseFile { database, file, migration: 0 });
+                let content = sqlite_file::read(&place, ENTRY_BYTES_MAX).map(|file| DatabaseFile {
+                    database,
+                    file,
+                    migration: 0,
+                });
                 return Ok(self.entry(content));
             }
             match TokyoCabinet::open(&place) {
@@ -143,36 +144,6 @@ impl Source for DatabaseFiles {
 
     fn progress(&self) -> (u64, Option<u64>) {
         (self.files - self.paths.len() as u64, Some(self.files))
-    }
-}
-
-fn read(path: &Path) -> Result<Bytes, String> {
-    for log in LOGS {
-        let mut beside = path.as_os_str().to_owned();
-        beside.push(log);
-        let beside = Path::new(&beside);
-        if is_needed(beside).map_err(|error| at(beside, error))? {
-            return Err(at(
-                beside,
-                "the database is incomplete without this file; first run a query on it with sqlite3",
-            ));
-        }
-    }
-    let size = fs::metadata(path).map_err(|error| at(path, error))?.len();
-    if size > ENTRY_BYTES_MAX {
-        return Err(at(path, format!("has {size} bytes, above the limit of {ENTRY_BYTES_MAX}")));
-    }
-    fs::read(path).map(Bytes::from).map_err(|error| at(path, error))
-}
-
-/// Returns whether the database is incomplete without this log. With `journal_mode=PERSIST`, SQLite does not remove the journal after a
-/// transaction, but overwrites its beginning with zeros.
-fn is_needed(log: &Path) -> io::Result<bool> {
-    let mut first = [0];
-    match fs::File::open(log) {
-        Ok(mut file) => Ok(file.read(&mut first)? > 0 && first != [0]),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(error),
     }
 }
 

@@ -4,7 +4,6 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use bytes::Bytes;
 use cirrus_client::v1::{ReadConsistency, SqlDatabase, SqlDatabaseInfo, SqlExportRequest, SqlListRequest};
 use serde_json::{Map, Value, json};
 
@@ -12,6 +11,10 @@ use crate::arguments::{Consistency, Format, Global};
 use crate::commands::Outcome;
 use crate::failure::CommandError;
 use crate::output::{self, cell, insert_bytes, time};
+use crate::sqlite_file;
+
+/// Maximum size of a file to import, in bytes. The cluster has its own limit. SQLite cannot hold a much larger file in memory.
+const FILE_BYTES_MAX: u64 = 2_000_000_000;
 
 pub(super) async fn list(
     global: &Global,
@@ -142,6 +145,7 @@ pub(super) async fn export(global: &Global, database: SqlDatabase, path: &Path, 
     let consistency = ReadConsistency::from(consistency).into();
     let request = SqlExportRequest { database: Some(database), consistency };
     let file = global.client().await?.export_database(request).await?;
+    sqlite_file::check_no_log(path).map_err(CommandError::local)?;
     // Never overwrite a file, since it may be somebody's database.
     let written = std::fs::File::create_new(path).and_then(|mut to| {
         to.write_all(&file)?;
@@ -156,8 +160,8 @@ pub(super) async fn export(global: &Global, database: SqlDatabase, path: &Path, 
 }
 
 pub(super) async fn import(global: &Global, database: SqlDatabase, path: &Path) -> Outcome {
-    let file = std::fs::read(path).map_err(|error| CommandError::local(format!("{}: {error}", path.display())))?;
-    let answer = global.client().await?.import_database(database, Bytes::from(file)).await?;
+    let file = sqlite_file::read(path, FILE_BYTES_MAX).map_err(CommandError::local)?;
+    let answer = global.client().await?.import_database(database, file).await?;
     match global.output {
         Format::Json => output::json(&json!({ "size_bytes": answer.size_bytes }))?,
         Format::Table => output::line(format!("{} bytes stored", answer.size_bytes))?,

@@ -1,94 +1,218 @@
 //! Writes a database as SQL text, like `.dump` in SQLite's shell.
+//!
+//! A virtual table is written as its row of the schema, and the tables behind it as ordinary ones. Inserting its rows would not give the
+//! same table: a full-text index may have no content, or one that has changed since.
 
-use rusqlite::{Connection, MAIN_DB};
+use std::io::Write;
 
-/// Calls `line` with each statement that is needed to recreate the database that `file` contains.
-pub(super) fn dump(file: &[u8], line: &mut dyn FnMut(String)) -> rusqlite::Result<()> {
-    line("PRAGMA foreign_keys = OFF;".to_owned());
-    line("BEGIN;".to_owned());
+use anyhow::{Context as _, Result};
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, MAIN_DB, Params, Row};
+
+use super::input;
+use super::literals::{self, Encoding};
+
+/// Begins a comment in the dump's COMMIT with the number of the last migration that the database has had.
+pub(super) const MIGRATION_COMMENT: &str = "/* last migration:";
+
+/// Writes the statements that recreate the database that `file` contains.
+pub(super) fn dump(file: &[u8], migration: u64, out: &mut dyn Write) -> Result<()> {
+    // SQLite's shell recognises a dump by exactly these two lines, and only then lets it write to the schema.
+    writeln!(out, "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;")?;
     if !file.is_empty() {
         let mut connection = Connection::open_in_memory()?;
-        connection.deserialize_read_exact(MAIN_DB, file, file.len(), true)?;
-        contents(&connection, line)?;
+        // SQLite ignores the CHECK constraints of a read-only database.
+        connection.deserialize_read_exact(MAIN_DB, file, file.len(), false)?;
+        let name: String = connection.pragma_query_value(None, "encoding", |row| row.get(0))?;
+        let encoding = match name.as_str() {
+            "UTF-8" => Encoding::Utf8,
+            _ => {
+                writeln!(out, "PRAGMA encoding='{name}';")?;
+                Encoding::Utf16 { big_endian: name.ends_with("be") }
+            }
+        };
+        Dump { connection: &connection, encoding, out }.database()?;
     }
-    line("COMMIT;".to_owned());
-    Ok(())
+    match migration {
+        0 => writeln!(out, "COMMIT;")?,
+        _ => writeln!(out, "COMMIT {MIGRATION_COMMENT} {migration} */;")?,
+    }
+    Ok(out.flush()?)
 }
 
-fn contents(connection: &Connection, line: &mut dyn FnMut(String)) -> rusqlite::Result<()> {
-    let tables = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' \
-                  AND name NOT IN (SELECT name FROM pragma_table_list WHERE type = 'shadow') ORDER BY rowid";
-    let mut counts_rowids = false;
-    for (name, sql) in pairs(connection, tables)? {
-        line(format!("{sql};"));
-        rows(connection, &name, line)?;
-        counts_rowids |= sql.to_ascii_uppercase().contains("AUTOINCREMENT");
-    }
-    if counts_rowids {
-        line("DELETE FROM sqlite_sequence;".to_owned());
-        rows(connection, "sqlite_sequence", line)?;
-    }
-    let others = "SELECT name, sql FROM sqlite_schema WHERE type <> 'table' AND sql IS NOT NULL ORDER BY rowid";
-    for (_, sql) in pairs(connection, others)? {
-        line(format!("{sql};"));
-    }
-    Ok(())
+struct Dump<'a> {
+    connection: &'a Connection,
+    encoding: Encoding,
+    out: &'a mut dyn Write,
 }
 
-fn pairs(connection: &Connection, sql: &str) -> rusqlite::Result<Vec<(String, String)>> {
-    connection.prepare(sql)?.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
+/// A row of the schema.
+struct Object {
+    kind: String,
+    name: String,
+    is_virtual: bool,
+    /// The statement that created the object, with U+FFFD for invalid bytes.
+    sql: String,
+    /// The same as it is stored.
+    stored_sql: Vec<u8>,
 }
 
-fn rows(connection: &Connection, table: &str, line: &mut dyn FnMut(String)) -> rusqlite::Result<()> {
-    // Values cannot be inserted into generated columns, so leave these out.
-    let columns = "SELECT name, name FROM pragma_table_xinfo(?) WHERE hidden = 0 ORDER BY cid";
-    let mut columns = connection.prepare(columns)?;
-    let columns: Vec<String> = columns.query_map([table], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
-    if columns.is_empty() {
-        return Ok(());
+impl Dump<'_> {
+    fn database(&mut self) -> Result<()> {
+        for pragma in ["application_id", "user_version"] {
+            let value: i64 = self.connection.pragma_query_value(None, pragma, |row| row.get(0))?;
+            if value != 0 {
+                writeln!(self.out, "PRAGMA {pragma}={value};")?;
+            }
+        }
+        // Triggers come after the rows, so that they do not fire.
+        let objects = "SELECT type, name, type = 'table' AND rootpage = 0, sql, CAST(sql AS BLOB) FROM sqlite_schema \
+                       WHERE sql IS NOT NULL ORDER BY type <> 'table', type = 'trigger', rowid";
+        let objects = self.ask(objects, [], |row| {
+            let lossy = |column| {
+                row.get_ref(column)
+                    .map(|text| String::from_utf8_lossy(text.as_bytes().unwrap_or_default()).into_owned())
+            };
+            Ok(Object {
+                kind: row.get(0)?,
+                name: lossy(1)?,
+                is_virtual: row.get(2)?,
+                sql: lossy(3)?,
+                stored_sql: row.get(4)?,
+            })
+        })?;
+        let (internal, objects): (Vec<_>, Vec<_>) =
+            objects.into_iter().partition(|one| one.name.starts_with("sqlite_"));
+        let (tables, others): (Vec<_>, Vec<_>) = objects.into_iter().partition(|one| one.kind == "table");
+        let (virtual_tables, tables): (Vec<_>, Vec<_>) = tables.into_iter().partition(|one| one.is_virtual);
+        let mut counts_rowids = false;
+        for table in &tables {
+            counts_rowids |= self.table(table).with_context(|| format!("table {}", table.name))?;
+        }
+        for table in &virtual_tables {
+            let (name, sql) = (string(&table.name), literals::text(&table.stored_sql, self.encoding));
+            let columns = "type,name,tbl_name,rootpage,sql";
+            self.change_schema(&format!("INSERT INTO sqlite_master({columns}) VALUES('table',{name},{name},0,{sql})"))?;
+        }
+        if counts_rowids {
+            writeln!(self.out, "DELETE FROM sqlite_sequence;")?;
+            self.rows("sqlite_sequence", None)?;
+        }
+        others.iter().try_for_each(|object| self.create(object))?;
+        // Statistics decide in which order a query finds its rows. The first ANALYZE creates their table, and the second reads it.
+        if internal.iter().any(|table| table.name == "sqlite_stat1") {
+            writeln!(self.out, "ANALYZE sqlite_master;")?;
+            self.rows("sqlite_stat1", None)?;
+            writeln!(self.out, "ANALYZE sqlite_master;")?;
+        }
+        Ok(())
     }
-    let names = columns.iter().map(|name| quoted(name)).collect::<Vec<_>>();
-    let values = names.iter().map(|name| format!("quote({name})")).collect::<Vec<_>>().join(" || ',' || ");
-    let (table, names) = (quoted(table), names.join(","));
-    let mut found = connection.prepare(&format!("SELECT {values} FROM {table}"))?;
-    let mut found = found.query([])?;
-    while let Some(row) = found.next()? {
-        line(format!("INSERT INTO {table} ({names}) VALUES ({});", row.get::<_, String>(0)?));
+
+    /// Returns whether the table has AUTOINCREMENT.
+    fn table(&mut self, table: &Object) -> Result<bool> {
+        let name = table.name.as_str();
+        self.create(table)?;
+        let keys = self.strings("SELECT name FROM pragma_table_xinfo(?) WHERE pk > 0", name)?;
+        // Every primary key has an index, except one that is another name for the rowid.
+        let key_index = self.strings("SELECT name FROM pragma_index_list(?) WHERE origin = 'pk'", name)?;
+        let alias = keys.first().filter(|_| key_index.is_empty());
+        let columns = self.strings("SELECT name FROM pragma_table_xinfo(?)", name)?;
+        let without_rowid = !self.strings("SELECT name FROM pragma_table_list(?) WHERE wr", name)?.is_empty();
+        // If columns have taken all three names, no statement can see the rowids.
+        let is_free = |rowid: &&str| !columns.iter().any(|column| column.eq_ignore_ascii_case(rowid));
+        let rowid = ["rowid", "_rowid_", "oid"].into_iter().find(is_free).filter(|_| alias.is_none() && !without_rowid);
+        let breaks_checks = self.breaks_checks(table)?;
+        if breaks_checks {
+            writeln!(self.out, "PRAGMA ignore_check_constraints=ON;")?;
+        }
+        self.rows(name, rowid)?;
+        if breaks_checks {
+            writeln!(self.out, "PRAGMA ignore_check_constraints=OFF;")?;
+        }
+        let Some(alias) = alias else { return Ok(false) };
+        let (.., autoincrement) = self.connection.column_metadata(None, name, alias.as_str())?;
+        Ok(autoincrement)
     }
-    Ok(())
+
+    /// Whether the table has rows from a time when its CHECK constraints were ignored.
+    fn breaks_checks(&self, table: &Object) -> Result<bool> {
+        if !table.sql.to_ascii_uppercase().contains("CHECK") {
+            return Ok(false);
+        }
+        let findings =
+            self.ask(&format!("PRAGMA quick_check({})", string(&table.name)), [], |row| row.get::<_, String>(0))?;
+        Ok(findings.iter().any(|finding| finding.starts_with("CHECK constraint failed")))
+    }
+
+    fn create(&mut self, object: &Object) -> Result<()> {
+        let Object { kind, name, sql, .. } = object;
+        // The text may end in a comment.
+        let end = [";", "\n;", "*/;"].into_iter().find(|end| input::split(&format!("{sql}{end}")).1.is_empty());
+        writeln!(self.out, "{sql}{}", end.with_context(|| format!("the statement of {name} has no end"))?)?;
+        // Its strings may have lost invalid bytes, and SQLite's shell drops carriage returns at the ends of lines.
+        if sql.contains('\'') && (sql.contains('\u{fffd}') || sql.contains("\r\n")) {
+            let (exact, name) = (literals::text(&object.stored_sql, self.encoding), string(name));
+            self.change_schema(&format!("UPDATE sqlite_master SET sql={exact} WHERE type='{kind}' AND name={name}"))?;
+            if kind == "index" {
+                writeln!(self.out, "REINDEX {name};")?;
+            }
+        }
+        Ok(())
+    }
+
+    fn change_schema(&mut self, sql: &str) -> Result<()> {
+        Ok(writeln!(self.out, "PRAGMA writable_schema=ON;\n{sql};\nPRAGMA writable_schema=RESET;")?)
+    }
+
+    fn rows(&mut self, table: &str, rowid: Option<&str>) -> Result<()> {
+        // Values cannot be inserted into generated columns, so leave these out.
+        let columns = self.strings("SELECT name FROM pragma_table_xinfo(?) WHERE hidden = 0 ORDER BY cid", table)?;
+        let names: Vec<String> =
+            rowid.map(str::to_owned).into_iter().chain(columns.iter().map(|name| quoted(name))).collect();
+        // Reading UTF-16 as text would convert it, and lose what is not valid. So text is read as a blob, and a blob as its literal.
+        let value = |name| {
+            format!(
+                "CASE typeof({name}) WHEN 'text' THEN CAST({name} AS BLOB) WHEN 'blob' THEN quote({name}) ELSE {name} END"
+            )
+        };
+        let values = names.iter().map(value).collect::<Vec<_>>().join(",");
+        let (table, columns) = (quoted(table), names.join(","));
+        let mut found = self.connection.prepare(&format!("SELECT {values} FROM {table} NOT INDEXED"))?;
+        let mut found = found.query([])?;
+        while let Some(row) = found.next()? {
+            let literal = |column| {
+                Ok(match row.get_ref(column)? {
+                    ValueRef::Null => "NULL".to_owned(),
+                    ValueRef::Integer(integer) => integer.to_string(),
+                    ValueRef::Real(real) => literals::real(real),
+                    ValueRef::Blob(text) => literals::text(text, self.encoding),
+                    ValueRef::Text(blob) => String::from_utf8_lossy(blob).into_owned(),
+                })
+            };
+            let values = (0..names.len()).map(literal).collect::<Result<Vec<_>>>()?;
+            writeln!(self.out, "INSERT INTO {table}({columns}) VALUES({});", values.join(","))?;
+        }
+        Ok(())
+    }
+
+    fn strings(&self, sql: &str, table: &str) -> Result<Vec<String>> {
+        self.ask(sql, [table], |row| row.get(0))
+    }
+
+    fn ask<T>(
+        &self,
+        sql: &str,
+        parameters: impl Params,
+        row: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
+    ) -> Result<Vec<T>> {
+        Ok(self.connection.prepare(sql)?.query_map(parameters, row)?.collect::<rusqlite::Result<_>>()?)
+    }
 }
 
 fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn a_dump_makes_the_same_database_again() {
-        let script = "CREATE TABLE \"a b\" (id INTEGER PRIMARY KEY AUTOINCREMENT, v ANY, g INT AS (id * 2));
-            INSERT INTO \"a b\" (v) VALUES ('it''s'), (NULL), (x'00ff'), (0.1), ('two
-            lines');
-            CREATE TABLE empty (x);
-            CREATE INDEX i ON \"a b\" (v);
-            CREATE VIEW w AS SELECT v FROM \"a b\";
-            CREATE TRIGGER t AFTER INSERT ON empty BEGIN DELETE FROM \"a b\"; SELECT 1; END;";
-        let mut first = Connection::open_in_memory().unwrap();
-        first.execute_batch(script).unwrap();
-        let dumped = |connection: &mut Connection| {
-            let mut text = String::new();
-            let file = connection.serialize(MAIN_DB).unwrap();
-            dump(&file, &mut |line| text += &(line + "\n")).unwrap();
-            text
-        };
-        let text = dumped(&mut first);
-        let mut second = Connection::open_in_memory().unwrap();
-        second.execute_batch(&text).unwrap();
-        assert_eq!(dumped(&mut second), text);
-        assert!(text.contains("VALUES (3,X'00FF');"), "{text}");
-        assert_eq!(second.query_row("SELECT seq FROM sqlite_sequence", [], |row| row.get::<_, i64>(0)).unwrap(), 5);
-    }
+fn string(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "''"))
 }

@@ -1,56 +1,27 @@
 //! Finds where each SQL statement in typed text ends, like SQLite's own shell.
 
+use super::tokens::{Token, behind_comments, tokens};
+
 /// Splits text into its complete statements, without their semicolons, and the text after the last one.
 pub(super) fn split(text: &str) -> (Vec<&str>, &str) {
     let mut statements = Vec::new();
     let mut start = 0;
     let mut words = Words::default();
-    let mut letters = text.char_indices().peekable();
-    while let Some((index, letter)) = letters.next() {
-        match letter {
-            '\'' | '"' | '`' | '[' => {
-                let end = if letter == '[' { ']' } else { letter };
-                words.other();
-                // A doubled quote ends one string and begins the next. The result is the same as for one string.
-                if letters.by_ref().all(|(_, letter)| letter != end) {
-                    break;
-                }
-            }
-            '-' if letters.peek().is_some_and(|(_, next)| *next == '-') => {
-                if letters.by_ref().all(|(_, letter)| letter != '\n') {
-                    break;
-                }
-            }
-            '/' if letters.peek().is_some_and(|(_, next)| *next == '*') => {
-                letters.next();
-                let mut before = ' ';
-                let ended = letters.by_ref().any(|(_, letter)| {
-                    let ends = before == '*' && letter == '/';
-                    before = letter;
-                    ends
-                });
-                if !ended {
-                    break;
-                }
-            }
-            ';' => {
+    let mut tokens = tokens(text);
+    while let Some(token) = tokens.next() {
+        match token {
+            Token::Symbol(b';') => {
                 if words.semicolon() {
-                    let statement = text[start..index].trim();
+                    let end = text.len() - tokens.rest.len();
+                    let statement = text[start..end - 1].trim();
                     if !is_blank(statement) {
                         statements.push(statement);
                     }
-                    start = index + 1;
+                    start = end;
                     words = Words::default();
                 }
             }
-            letter if letter.is_alphanumeric() || letter == '_' => {
-                let mut end = index + letter.len_utf8();
-                while let Some((at, next)) = letters.next_if(|(_, next)| next.is_alphanumeric() || *next == '_') {
-                    end = at + next.len_utf8();
-                }
-                words.word(&text[index..end]);
-            }
-            letter if letter.is_whitespace() => {}
+            Token::Word(word) => words.word(word),
             _ => words.other(),
         }
     }
@@ -72,20 +43,6 @@ pub(super) fn may_only_read(sql: &str) -> bool {
 pub(super) fn creates(text: &str) -> bool {
     let (word, rest) = behind_comments(text).split_at_checked("CREATE".len()).unwrap_or_default();
     word.eq_ignore_ascii_case("CREATE") && rest.starts_with(char::is_whitespace)
-}
-
-/// Returns the text after leading white space and comments. A `/*` comment without an end is not skipped.
-fn behind_comments(text: &str) -> &str {
-    let mut rest = text.trim_start();
-    loop {
-        if let Some(comment) = rest.strip_prefix("--") {
-            rest = comment.split_once('\n').map_or("", |(_, behind)| behind).trim_start();
-        } else if let Some((_, behind)) = rest.strip_prefix("/*").and_then(|comment| comment.split_once("*/")) {
-            rest = behind.trim_start();
-        } else {
-            return rest;
-        }
-    }
 }
 
 /// Finds the semicolon that ends a statement. CREATE TRIGGER contains statements with their own semicolons, and ends only at "; END ;".

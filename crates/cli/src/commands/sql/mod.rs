@@ -2,11 +2,16 @@
 
 mod databases;
 mod dump;
+mod effect;
 mod input;
+mod literals;
+mod load;
 mod parameters;
 mod results;
 mod schemas;
 mod shell;
+mod tokens;
+mod transactions;
 
 use std::process::ExitCode;
 

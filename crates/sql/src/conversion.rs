@@ -1,0 +1,88 @@
+//! Checks a SQLite file, and rewrites it with the cluster's page size. All rows keep their rowids.
+
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::{Failure, Reason};
+use rusqlite::{Connection, MAIN_DB};
+
+use crate::budget::Budget;
+use crate::connection::{Purpose, open};
+use crate::memory::Allowance;
+use crate::running::{Running, run};
+use crate::schema::quoted;
+use crate::session::Session;
+use crate::stored::new_generation;
+use crate::trouble;
+
+/// Returns the contents of `image`, whose pages have `page_bytes`, as a new file without deleted data.
+pub(crate) fn convert(image: Vec<u8>, page_bytes: usize, limits: &SqlLimits) -> Result<Vec<u8>, Failure> {
+    let killed = AtomicBool::new(false);
+    let running = Running::without_shard(image, Budget::new(Duration::from_millis(limits.import_cpu_ms), &killed));
+    // Other pages may double the size of a file, and SQLite doubles the memory of a file that grows.
+    let _allowance = Allowance::begin(limits.memory_bytes + 4 * limits.database_bytes);
+    run(&running, || {
+        let connection = open(limits.page_bytes, Purpose::Import, limits)
+            .map_err(|error| trouble::failure(&error, &running, limits))?;
+        let session = Session::new(&connection, &running, limits);
+        check_integrity(&session)?;
+        check_values(&session, limits)?;
+        let mut file = copy(&session, limits.page_bytes)?;
+        // Some rows waste much space in smaller pages. The database then keeps its own.
+        if file.len() > limits.database_bytes && page_bytes != limits.page_bytes {
+            file = copy(&session, page_bytes)?;
+        }
+        if file.len() > limits.database_bytes {
+            return Err(Failure::too_large(Reason::DatabaseTooLarge, "database", file.len(), limits.database_bytes));
+        }
+        Ok(file)
+    })
+}
+
+/// Copies the database with VACUUM INTO. A plain VACUUM would renumber the rows of tables without an index or an INTEGER PRIMARY KEY, to
+/// which full-text indexes and other tables may refer.
+fn copy(session: &Session<'_>, page_bytes: usize) -> Result<Vec<u8>, Failure> {
+    // All connections that open this name share one file in memory, which exists until the last of them is closed.
+    let name = format!("file:/import-{}?vfs=memdb", new_generation());
+    let mut target = Connection::open(&name).map_err(|error| session.failure(&error))?;
+    session.internal(&format!("PRAGMA auto_vacuum = NONE; PRAGMA page_size = {page_bytes}; VACUUM INTO '{name}'"))?;
+    // Without enough memory, SQLite would return zeros for some pages. The file's size is already bounded.
+    let _unlimited = Allowance::begin(usize::MAX);
+    target.serialize(MAIN_DB).map(|file| file.to_vec()).map_err(|error| session.failure(&error))
+}
+
+/// Refuses a damaged file. SQLite's check also reports two things that are no damage, and that a program can cause with ordinary
+/// statements: rows from a time when CHECK constraints were ignored, and an FTS4 index that is behind its external content.
+fn check_integrity(session: &Session<'_>) -> Result<(), Failure> {
+    session.internal("PRAGMA ignore_check_constraints = ON")?;
+    for finding in session.rows("PRAGMA integrity_check", [], |row| row.get::<_, String>(0))? {
+        if finding != "ok" && !is_about_external_content(session, &finding)? {
+            return Err(Failure::new(Reason::DatabaseInvalid, finding));
+        }
+    }
+    Ok(())
+}
+
+fn is_about_external_content(session: &Session<'_>, finding: &str) -> Result<bool, Failure> {
+    let Some((_, named)) = finding.split_once(" inverted index for FTS4 table main.") else { return Ok(false) };
+    let without_content = "SELECT 1 FROM sqlite_schema t WHERE t.rootpage = 0 AND (?1 = t.name OR instr(?1, t.name || ': ') = 1) \
+                           AND t.name || '_content' NOT IN (SELECT name FROM sqlite_schema)";
+    Ok(!session.rows(without_content, [named], |_| Ok(()))?.is_empty())
+}
+
+/// Refuses a file if one of its values is too long for statements on this cluster.
+fn check_values(session: &Session<'_>, limits: &SqlLimits) -> Result<(), Failure> {
+    let tables = "SELECT t.name, c.name FROM pragma_table_list t JOIN pragma_table_xinfo(t.name) c \
+                  WHERE t.schema = 'main' AND t.type IN ('table', 'shadow') AND c.hidden = 0 AND t.name <> 'sqlite_schema'";
+    let columns = session.rows(tables, [], |row| Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?)))?;
+    for (table, column) in columns {
+        let sql = format!("SELECT coalesce(max(octet_length({})), 0) FROM {}", quoted(&column), quoted(&table));
+        let longest = session.rows(&sql, [], |row| row.get::<_, u32>(0))?.into_iter().max().unwrap_or(0) as usize;
+        if longest > limits.value_bytes {
+            let field = format!("a value of column {column} of table {table}");
+            return Err(Failure::too_large(Reason::SqlTooLarge, &field, longest, limits.value_bytes));
+        }
+    }
+    Ok(())
+}
