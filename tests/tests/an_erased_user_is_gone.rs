@@ -78,7 +78,8 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
     assert_eq!(files_with(cluster.directory()?, &marker("ada"))?, 0);
 
     // A restore of the user that began before the erasure does not bring the data back.
-    let step = RestoreUser { user: "ada".into(), token: 1, step: Some(Step::GuardCreationsOnly(true)), erasures: 0 };
+    let step =
+        RestoreUser { user: "ada".into(), token: 1, step: Some(Step::GuardCreationsOnly(true)), ..Default::default() };
     let kind = Some(execute_request::Kind::Command(Command::own(command::Kind::RestoreUser(step))));
     let mut leader =
         NodeClient::connect(format!("http://{}", cluster.endpoint(cluster.leader_of("ada").await?)?)).await?;

@@ -187,3 +187,30 @@ async fn a_restore_is_atomic_while_the_user_writes_and_leaders_die() -> TestResu
     cluster.identical_replicas(vec![]).await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_that_was_undone_is_made_again() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 1).await?;
+    let cirrus = cluster.command_line();
+    cluster.begin_archive().await?;
+    for source in [GOOD, BAD] {
+        client.upload_library("bank", source).await?;
+        book(&client, "bank.add", 0).await?;
+    }
+    let (damaged, repair) = (moment().await?.to_string(), ["restore-user", "--changed-by", "bank@2"]);
+    for _ in 0..2 {
+        assert!(cirrus.run(&repair).await?.output.contains("Restored 1 user"));
+        assert_eq!(balance(&client, "user0").await?, 1);
+        book(&client, "bank@1.add", 0).await?;
+        let repaired = moment().await?.to_string();
+        // Undoing the undoing makes the repair count again.
+        for at in [&damaged, &repaired] {
+            cirrus.succeeds(&["restore-user", "user0", "--at", at]).await?;
+        }
+        assert!(cirrus.run(&repair).await?.errors.contains("restored already: 1 user"));
+        assert_eq!(balance(&client, "user0").await?, 2);
+        cirrus.succeeds(&["restore-user", "user0", "--at", &damaged]).await?;
+        assert_eq!(balance(&client, "user0").await?, 0);
+    }
+    Ok(())
+}

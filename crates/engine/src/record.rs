@@ -24,7 +24,9 @@ pub fn record_of(command: &Command) -> CommandRecord {
         record.dbname.clone_from(&database.dbname);
     } else if let Some(Kind::RestoreUser(step)) = &command.kind {
         record.routing_key = step.user.clone();
-        record.sequence = if matches!(step.step, Some(Step::Publish(_))) { step.token } else { 0 };
+        if matches!(step.step, Some(Step::Publish(_))) {
+            (record.sequence, record.restored_to) = (step.token, step.moment);
+        }
     }
     record
 }

@@ -111,10 +111,15 @@ impl Moment {
 
     /// Whether a command had happened at this moment.
     pub fn includes(&self, command: &LoggedCommand<'_>) -> bool {
-        let ChangeAddress { shard_id, index, number } = command.address;
+        self.includes_change(command.address, command.at_ms)
+    }
+
+    /// Whether the change with this address and time had happened at this moment.
+    pub fn includes_change(&self, address: ChangeAddress, at_ms: u64) -> bool {
+        let ChangeAddress { shard_id, index, number } = address;
         match self.before {
             Some(before) if before.shard_id == shard_id => (index, number) < (before.index, before.number),
-            _ => command.at_ms <= self.at_ms,
+            _ => at_ms <= self.at_ms,
         }
     }
 }

@@ -95,6 +95,7 @@ impl Filter {
             routing_key: record.routing_key.clone(),
             keys,
             databases,
+            restored_to: record.restored_to,
         }))
     }
 

@@ -68,7 +68,9 @@ impl ClusterNode {
                     let text = format!("user {} has no keys and no databases at that moment", user.user.escape_ascii());
                     return Err(Failure::new(Reason::ChangeRefused, text));
                 }
-                let wanted = Wanted::new(name.clone(), data.clone(), *name == user.user || request.replace)?;
+                let own_moment = user.moment.filter(|_| *name == user.user);
+                let wanted =
+                    Wanted::new(name.clone(), data.clone(), own_moment, *name == user.user || request.replace)?;
                 wanted.check_may_replace(present.excerpt.data(name)?, self.now_ms())?;
                 let erasures = key_ring.as_ref().map_or(0, |ring| ring.generation(ring.leaf(name)));
                 let difference = match request.dry_run {
@@ -189,10 +191,15 @@ impl ClusterNode {
         tokens: &[u64],
         staged: &mut BTreeSet<DatabaseId>,
     ) -> Result<(), Failure> {
-        let (user, token) = (&wanted.user, tokens[0]);
+        let (user, token, moment) = (&wanted.user, tokens[0], wanted.own_moment);
         let take = |step| async move {
-            let command =
-                Command::own(Kind::RestoreUser(RestoreUser { user: user.clone(), token, step: Some(step), erasures }));
+            let command = Command::own(Kind::RestoreUser(RestoreUser {
+                user: user.clone(),
+                token,
+                step: Some(step),
+                erasures,
+                moment,
+            }));
             self.command(self.shard_of_user(user)?, command, Instant::now() + REQUEST_BOUND, true).await.map(drop)
         };
         for id in wanted.missing_databases(present.excerpt.data(user)?)? {

@@ -8,7 +8,7 @@ use cirrus_evaluator::databases::database_message;
 use cirrus_proto::internal::v1::{Effect, RestoredDatabase, RestoredUser, StagedPages, StoredDatabase, Table};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{DatabaseDifference, KeyDifference, UserDifference};
+use cirrus_proto::v1::{DatabaseDifference, KeyDifference, Moment, UserDifference};
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::{DatabaseId, Databases, has_contents_of};
 
@@ -25,6 +25,8 @@ const ALL_KEYS_BYTES_MAX: usize = 1 << 20;
 pub(super) struct Wanted {
     /// The user who gets the data.
     pub(super) user: Bytes,
+    /// The moment at which the user had this data; `None` if it is another user's.
+    pub(super) own_moment: Option<Moment>,
     /// Whether the user may have data already.
     pub(super) may_replace: bool,
     /// The data as the original user had it.
@@ -63,13 +65,18 @@ pub(super) fn has_data(data: &MemoryView, now_ms: u64) -> bool {
 }
 
 impl Wanted {
-    pub(super) fn new(user: Bytes, source: MemoryView, may_replace: bool) -> Result<Wanted, Failure> {
+    pub(super) fn new(
+        user: Bytes,
+        source: MemoryView,
+        own_moment: Option<Moment>,
+        may_replace: bool,
+    ) -> Result<Wanted, Failure> {
         let keys =
             source.table(Table::Data).iter().map(|(key, stored)| (renamed(key, &user), stored.clone())).collect();
         let live = entries(&source)?.into_iter().filter(|(_, entry)| cirrus_sql::is_live(entry));
         let databases =
             live.map(|(id, entry)| (DatabaseId { user: user.clone(), ..id.clone() }, (id, entry))).collect();
-        Ok(Wanted { user, may_replace, source, keys, databases })
+        Ok(Wanted { user, own_moment, may_replace, source, keys, databases })
     }
 
     pub(super) fn check_may_replace(&self, present: &MemoryView, now_ms: u64) -> Result<(), Failure> {

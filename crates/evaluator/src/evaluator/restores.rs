@@ -75,7 +75,7 @@ impl ShardEvaluator {
         command: &RestoreUser,
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
-        let RestoreUser { user, token, step, erasures } = command;
+        let RestoreUser { user, token, step, erasures, .. } = command;
         if self.rights.keys().ring()?.is_some_and(|ring| ring.generation(ring.leaf(user)) != *erasures) {
             return Err(Failure::new(Reason::ChangeRefused, "the user was erased during the restore"));
         }

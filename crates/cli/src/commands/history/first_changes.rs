@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use cirrus_client::v1::{Cause, Change, FollowRequest, Moment, RequestId};
+use cirrus_client::v1::{Cause, Change, ChangeAddress, FollowRequest, Moment, RequestId};
 use cirrus_client::{Client, ClientError, Reason};
 use cirrus_proto::counted;
 use cirrus_proto::limits::SqlLimits;
@@ -19,7 +19,34 @@ const SEARCHED_MS: u64 = 24 * 3600 * 1000;
 /// A data shard's clock may be behind the catalog's.
 const SKEW_MS: u64 = 10_000;
 
-/// Unless users are named, leaves out those who were restored after their last such change, so that a repetition undoes no new writes.
+/// Follows whether a user's data contains one of the changes that are to be undone. A restore may take them out, or bring them back.
+#[derive(Default)]
+struct Damage {
+    /// The changes that have altered the answer, in their order, each with its time and the answer from then on.
+    turns: Vec<(ChangeAddress, u64, Option<Moment>)>,
+}
+
+impl Damage {
+    /// Returns the moment before the first such change that the data contains now.
+    fn begins_after(&self) -> Option<Moment> {
+        self.turns.last().and_then(|(.., moment)| *moment)
+    }
+
+    fn add(&mut self, change: &Change) {
+        let address = change.address.unwrap_or_default();
+        let from_now_on = match change.cause() {
+            Cause::Restore => change.restored_to.and_then(|restored_to| {
+                self.turns.iter().rfind(|(address, at_ms, _)| restored_to.includes_change(*address, *at_ms))?.2
+            }),
+            _ => self.begins_after().or(Some(Moment::just_before(address, change.at_ms))),
+        };
+        if from_now_on != self.begins_after() {
+            self.turns.push((address, change.at_ms, from_now_on));
+        }
+    }
+}
+
+/// Unless users are named, leaves out those whom a restore has rid of these changes, so that a repetition undoes no new writes.
 pub(super) async fn find_moments(
     client: &Client,
     named: &BTreeSet<Bytes>,
@@ -34,19 +61,21 @@ pub(super) async fn find_moments(
     let user = named.first().filter(|_| named.len() == 1).cloned().unwrap_or_default();
     let request = FollowRequest { user, procedure, with_restores: true, ..Default::default() };
     // A user's changes arrive in their order.
-    let (mut first, mut restored) = (BTreeMap::new(), BTreeSet::new());
+    let mut damages: BTreeMap<Bytes, Damage> = BTreeMap::new();
     let begins_at_ms = read_since(client, request, since_ms, |change| {
         let is_it = wanted.is_none() || wanted == change.request_id.as_ref().map(RequestId::to_text);
         for user in users_of(&change).filter(|user| named.is_empty() || named.contains(user)) {
             if change.cause() == Cause::Restore {
-                restored.extend((named.is_empty() && first.remove(&user).is_some()).then_some(user));
+                damages.get_mut(&user).filter(|_| named.is_empty()).into_iter().for_each(|damage| damage.add(&change));
             } else if is_it {
-                restored.remove(&user);
-                first.entry(user).or_insert(Moment::just_before(change.address.unwrap_or_default(), change.at_ms));
+                damages.entry(user).or_default().add(&change);
             }
         }
     })
     .await?;
+    let first: BTreeMap<Bytes, Moment> =
+        damages.iter().filter_map(|(user, damage)| Some((user.clone(), damage.begins_after()?))).collect();
+    let restored: Vec<Bytes> = damages.into_keys().filter(|user| !first.contains_key(user)).collect();
     match uploaded_ms {
         Some(uploaded_ms) if begins_at_ms > uploaded_ms => {
             let (uploaded, begins) = (time(uploaded_ms), time(begins_at_ms));
