@@ -124,3 +124,45 @@ async fn either_version_refills_the_other_until_the_upgrade_is_final() -> TestRe
     .await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_cluster_with_tls_or_encryption_serves_although_it_preserves_the_way_back() -> TestResult {
+    for (nodes, secure, encrypted) in [(3, true, false), (1, false, true)] {
+        let options = ClusterOptions { nodes, shards: 1, secure, encrypted, ..Default::default() };
+        let mut cluster = TestCluster::prepare(options)?;
+        for node_id in 1..=nodes {
+            cluster.set_program(node_id, &cirrus_binary()?, &["--preserve-downgrade"])?;
+        }
+        cluster.start_all().await?;
+        cluster.client(true).await?.put("key", "value").await?;
+        cluster.command_line().succeeds(&["upgrade", "finalize"]).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_that_gets_tls_too_early_can_still_be_finalized() -> TestResult {
+    let mut cluster =
+        TestCluster::prepare(ClusterOptions { nodes: 1, shards: 1, encrypted: false, ..Default::default() })?;
+    cluster.set_program(1, &cirrus_binary()?, &["--preserve-downgrade"])?;
+    cluster.start_all().await?;
+    let (mut cirrus, certificates) = (cluster.command_line(), cluster.certificates("")?.display().to_string());
+    cirrus.succeeds(&["put", "key", "value"]).await?;
+    cirrus.succeeds(&["cert", "init", &certificates, "--cluster", &cluster.status().await?.cluster_id]).await?;
+    cluster.stop(1).await?;
+    cluster.set_program(
+        1,
+        &cirrus_binary()?,
+        &["--preserve-downgrade", "--tls-dir", &format!("{certificates}node-1")],
+    )?;
+    cluster.start_again(1)?;
+    eventually("the node names the remedy", async || {
+        ensure!(cluster.http_get(1, "/readyz").await?.1.contains("cirrus upgrade finalize"));
+        Ok(())
+    })
+    .await?;
+    cirrus.environment.push(("CIRRUS_CREDENTIALS".to_owned(), format!("{certificates}admin")));
+    cirrus.succeeds(&["upgrade", "finalize"]).await?;
+    assert_eq!(cirrus.succeeds(&["get", "key"]).await?, "value\n");
+    Ok(())
+}

@@ -126,9 +126,19 @@ impl ClusterNode {
         problems.iter().filter(|problem| !problem.is_empty()).cloned().collect::<Vec<_>>().join("; ")
     }
 
+    /// Whether the node needs roles or a key ring, which the cluster cannot have before its feature level rises.
+    pub fn awaits_finalization(&self) -> bool {
+        (self.config.security.needs_tls || self.config.security.encryption.is_some())
+            && self.has_read_catalog()
+            && self.check_feature_level(cirrus_proto::feature_level::LAYOUT).is_err()
+    }
+
     /// Returns what the node lacks before it can serve clients.
     pub(crate) fn security_not_ready(&self) -> Option<String> {
         let rights = self.evaluators.rights();
+        if self.awaits_finalization() {
+            return Some("TLS and encryption need a higher feature level: run `cirrus upgrade finalize`".to_owned());
+        }
         if let Err(failure) = rights.keys().ring() {
             let problem = self.security.problems.lock()[1].clone();
             return Some(if problem.is_empty() { failure.message } else { format!("{}: {problem}", failure.message) });

@@ -109,7 +109,11 @@ async fn attempt(node: &Arc<ClusterNode>) -> Result<(), Failure> {
 
 /// Returns the highest feature level at which this node creates a cluster.
 fn founding_level(node: &ClusterNode) -> u32 {
-    feature_level::MAX - u32::from(node.config.preserve_downgrade)
+    let security = &node.config.security;
+    // Roles and key rings need the layout's level. The versions before it have neither, so a lower level would keep no way back open.
+    let needed =
+        if security.needs_tls || security.encryption.is_some() { feature_level::LAYOUT } else { feature_level::FIRST };
+    needed.max(feature_level::MAX - u32::from(node.config.preserve_downgrade))
 }
 
 fn cluster_of(answer: &GreetResponse) -> Option<&str> {

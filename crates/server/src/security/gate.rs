@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_access::{Action, Resource, sha256, token, unauthenticated};
+use cirrus_access::{ADMINISTRATOR, Action, Resource, sha256, token, unauthenticated};
 use cirrus_cluster::ClusterNode;
 use cirrus_evaluator::Rights;
 use cirrus_proto::internal::v1::{Caller, CallerKind};
@@ -31,6 +31,7 @@ use crate::places::{Origin, Place};
 const VERIFIED_MAX: usize = 10_000;
 /// How long a request waits for the catalog's leader.
 const LEARN_BOUND: Duration = Duration::from_secs(5);
+const FINALIZE_UPGRADE: &str = "/cirrus.v1.Cluster/FinalizeUpgrade";
 
 /// The gate of a node.
 pub(crate) struct Gate {
@@ -101,6 +102,13 @@ impl Gate {
 
     /// Checks a gRPC request for which [`Gate::try_pass`] was not enough.
     pub(crate) async fn pass(&self, place: Option<&Place>, headers: &HeaderMap, path: &str) -> Result<Caller, Failure> {
+        // The cluster gets its roles only after this request, so the certificate of its first administrator must do.
+        if path == FINALIZE_UPGRADE
+            && self.node.awaits_finalization()
+            && matches!(self.holder(place), Ok(Some(Holder::Account { name, .. })) if name == ADMINISTRATOR)
+        {
+            return Ok(Caller::account(ADMINISTRATOR));
+        }
         let (caller, need) = (self.authenticate(place, headers, path).await?, need_of(path));
         let (Need::Right(action) | Need::LocalRight(action)) = need else { return Ok(caller) };
         let (rights, resource) = (self.rights(), Resource::Request(path.trim_start_matches("/cirrus.v1.")));
