@@ -2,10 +2,12 @@
 
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use cirrus_proto::internal::v1::node_client::NodeClient;
 use cirrus_proto::internal::v1::restore_user::Step;
-use cirrus_proto::internal::v1::{Command, ExecuteRequest, RestoreUser, command, execute_request};
+use cirrus_proto::internal::v1::{Command, ExecuteRequest, HistoryRequest, ReadState, RestoreUser, Table};
+use cirrus_proto::internal::v1::{command, execute_request, execute_response, history_request};
+use cirrus_proto::v1::PutRequest;
 use cirrus_tests::backups::{files_below, moment, wait_archived};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
@@ -145,5 +147,70 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
     // The former cluster's keys would undo an erasure in the new one.
     let erased = heir.command_line().run(&["erase-user", "bob", "--yes"]).await?;
     assert!(erased.code == 1 && erased.output.contains("from whose backup"), "{erased:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_shard_keeps_the_names_after_splits() -> TestResult {
+    let cluster =
+        TestCluster::start(ClusterOptions { nodes: 1, shards: 1, encrypted: true, ..Default::default() }).await?;
+    let (client, cirrus) = (cluster.client(true).await?, cluster.command_line());
+    // The sweeps reach the users only after these values.
+    for number in 0..8 {
+        client.put(format!("filler{number}"), vec![0; 600_000]).await?;
+    }
+    for user in ["ada", "bob"] {
+        let key = format!("{{{user}}}.diagnosis").into();
+        client.put_with(PutRequest { key, ttl_ms: 3_600_000, ..Default::default() }).await?;
+        cirrus.json(&["sql", "exec", &format!("{user}/notes"), "CREATE TABLE notes (body)"]).await?;
+    }
+    let names_in_states = async |user: &'static str| {
+        let mut node = NodeClient::connect(format!("http://{}", cluster.endpoint(1)?)).await?;
+        let mut found = Vec::new();
+        for shard_id in 1..cluster.status().await?.shards.len() as u32 {
+            for table in [Table::Data, Table::Sql, Table::Expiry] {
+                let start = if table == Table::Data { "{" } else { "" }.into();
+                let read = ReadState { table: table.into(), start, users: vec![user.into()], with_pages: true };
+                let request = HistoryRequest { kind: Some(history_request::Kind::ReadState(read)) };
+                let kind = Some(execute_request::Kind::History(request));
+                let answer = node.execute(ExecuteRequest { shard_id, kind }).await?.into_inner().kind;
+                let Some(execute_response::Kind::History(answer)) = answer else { bail!("{answer:?}") };
+                found.extend(answer.page.unwrap_or_default().pairs.iter().map(|_| (shard_id, table)));
+            }
+        }
+        Ok(found)
+    };
+    assert!(names_in_states("ada").await?.len() >= 4);
+    cirrus.json(&["cluster", "split", "--to", "4", "--accept-cross-shard", "--no-wait"]).await?;
+    for (user, shard_count) in [("ada", 2), ("bob", 4)] {
+        eventually("a shard has split", async || {
+            ensure!(cluster.status().await?.shards.len() > shard_count);
+            Ok(())
+        })
+        .await?;
+        let erased = cirrus.json(&["erase-user", user, "--yes"]).await?;
+        assert_eq!((&erased["keys"], &erased["databases"]), (&1.into(), &1.into()), "{erased}");
+        assert_eq!(eventually("all shards answer", async || names_in_states(user).await).await?, []);
+    }
+    cluster.identical_replicas(vec![]).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_later_backup_reuses_no_copy_with_the_names() -> TestResult {
+    let cluster =
+        TestCluster::start(ClusterOptions { nodes: 1, shards: 1, encrypted: true, ..Default::default() }).await?;
+    let (client, cirrus) = (cluster.client(true).await?, cluster.command_line());
+    // The copy is so large that the log does not outgrow it.
+    client.put("filler", vec![0; 100_000]).await?;
+    client.put(format!("{{ada}}.{}", marker("ada")), "").await?;
+    let copies = Path::new(&cluster.begin_archive().await?).join("bases");
+    cirrus.json(&["cluster", "split", "1", "--accept-cross-shard"]).await?;
+    cirrus.json(&["backup", "create"]).await?;
+    assert!(files_with(&copies, "Zq7xK2mVw9RtYb4HnC6jLp")? > 0);
+    cirrus.json(&["erase-user", "ada", "--yes"]).await?;
+    cirrus.json(&["backup", "create"]).await?;
+    cirrus.json(&["backup", "prune", "--keep", "1"]).await?;
+    assert_eq!(files_with(&copies, "Zq7xK2mVw9RtYb4HnC6jLp")?, 0);
     Ok(())
 }

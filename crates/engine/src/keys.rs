@@ -91,7 +91,6 @@ pub fn slots_of_command(command: &Command) -> impl Iterator<Item = SlotRange> {
         Some(Kind::RunSchedule(request)) => request.slots,
         Some(Kind::Load(request)) => request.slots,
         Some(Kind::RestoreUser(request)) => Some(SlotRange::of_user(&request.user)),
-        Some(Kind::RemoveErased(request)) => Some(SlotRange::of_user(&request.user)),
         _ => None,
     };
     let of_users = databases(command).map(|database| SlotRange::of_user(&database.user));

@@ -18,6 +18,7 @@ use cirrus_proto::internal::v1::{Effect, Table};
 
 use crate::merge::scan_merged;
 use crate::tables::{PerTable, is_empty_range, range};
+use crate::view::WithErased;
 use crate::{View, ViewError, Visit, effect};
 
 /// The newest in-flight change to each key. Commands read the state through [`Overlay::over`], which includes these changes.
@@ -141,5 +142,15 @@ impl View for Overlaid<'_> {
         let changes =
             range(&self.overlay.newest[table], start, end).map(|(key, newest)| (&key[..], newest.value.as_deref()));
         scan_merged(self.base, table, start, end, changes, visit)
+    }
+
+    fn scan_with_erased(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
+        self.overlay.over(&WithErased(self.base)).scan(table, start, end, visit)
     }
 }

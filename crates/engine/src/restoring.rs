@@ -7,7 +7,7 @@ use cirrus_proto::{Failure, Reason};
 
 use crate::encoding::{decode_expiry_key, decode_value};
 use crate::head::Guard;
-use crate::{Transaction, Value, effect};
+use crate::{Transaction, Value, effect, split};
 
 /// Maximum size of the keys and values that the restore of one user changes. They must fit into one log entry.
 pub const USER_KEY_BYTES_MAX: usize = 16 << 20;
@@ -30,8 +30,10 @@ pub fn load(effect: &Effect, tx: &mut Transaction<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Deletes an entry whose data key was destroyed, or such a value's entry in the expiry index. Leaves what was written since.
-pub fn remove_erased(table: Table, key: &Bytes, tx: &mut Transaction<'_>) -> Result<(), Failure> {
+/// Deletes an entry whose data key was destroyed, or such a value's entry in the expiry index. Leaves what was written since. Returns
+/// whether it has deleted an entry outside the index.
+pub fn remove_erased(table: Table, key: &Bytes, tx: &mut Transaction<'_>) -> Result<bool, Failure> {
+    split::forget_position_at(key, tx)?;
     if table == Table::Expiry {
         let (expires_at_ms, of) = decode_expiry_key(key)?;
         if tx.read(table, key)?.is_some() && tx.stored(of)?.is_none_or(|value| value.expires_at_ms != expires_at_ms) {
@@ -39,8 +41,9 @@ pub fn remove_erased(table: Table, key: &Bytes, tx: &mut Transaction<'_>) -> Res
         }
     } else if matches!(table, Table::Data | Table::Sql) && tx.read(table, key)?.is_none() {
         tx.write_unlimited(table, key.clone(), None);
+        return Ok(true);
     }
-    Ok(())
+    Ok(false)
 }
 
 /// Returns the user of an entry in the expiry index.

@@ -13,7 +13,9 @@ use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
+use crate::encoding::decode_expiry_key;
 use crate::sessions::{self, Admission};
+use crate::sweep::first_keys;
 use crate::{ShardHead, Transaction, databases, keys, slots_of_command};
 
 /// The key in `TABLE_META` of the position at which the next sweep begins.
@@ -86,19 +88,20 @@ pub fn check_slots(command: &Command, tx: &mut Transaction<'_>) -> Result<(), Fa
     Err(Failure::new(Reason::CrossShard, text).with("key", key).with("other_key", other))
 }
 
-/// Takes one step of a walk through all keys and databases. Returns the items, and the next position unless the walk has ended.
+/// Takes one step of a walk through all keys and databases, including those of erased users. Returns the items, and the next position
+/// unless the walk has ended.
 pub fn walk(
     tx: &Transaction<'_>,
     from: &StatePosition,
     slot_of_sql_key: SlotOfSqlKey,
 ) -> Result<(Vec<Item>, Option<StatePosition>), Failure> {
     let table = if from.in_databases { Table::Sql } else { Table::Data };
-    let mut next = (!from.in_databases).then(|| StatePosition { in_databases: true, next_key: Bytes::new() });
+    let mut next = (!from.in_databases).then(|| StatePosition { in_databases: true, ..Default::default() });
     let (mut found, mut total) = (Vec::new(), 0);
-    tx.scan_table(table, &from.next_key, None, &mut |key, value| {
+    tx.scan_with_erased(table, &from.next_key, &mut |key, value| {
         let (key, bytes) = (Bytes::copy_from_slice(key), key.len() + value.len());
         if found.len() == STEP_ENTRIES || total >= STEP_BYTES {
-            next = Some(StatePosition { in_databases: from.in_databases, next_key: key });
+            next = Some(StatePosition { next_key: key, ..*from });
             return ControlFlow::Break(());
         }
         total += bytes;
@@ -115,11 +118,40 @@ pub fn walk(
 /// Deletes the next leftovers. The position is part of the state, so any leader can go on.
 pub fn sweep_leftovers(tx: &mut Transaction<'_>, slot_of_sql_key: SlotOfSqlKey) -> Result<SweepOutcome, Failure> {
     let Some(own) = tx.head().own_slots.filter(|own| own.has_leftovers) else { return Ok(SweepOutcome::default()) };
-    let from = StatePosition::decode(tx.read(Table::Meta, &SWEPT_KEY)?.unwrap_or_default())
-        .map_err(|error| Failure::internal(format!("the position of the last sweep: {error}")))?;
-    let (mut items, next) = walk(tx, &from, slot_of_sql_key)?;
-    items.retain(|item| !own.range().covers(item.slot));
-    let outcome = SweepOutcome { removed: items.len() as u32, more: next.is_some() };
+    let from = swept(tx)?;
+    let (removed, next) = match from.in_expiry_index {
+        false => sweep_items(tx, own.range(), &from, slot_of_sql_key)?,
+        true => sweep_expiry_index(tx, own.range(), &from)?,
+    };
+    let outcome = SweepOutcome { removed: removed as u32, more: next.is_some() };
+    tx.write_unlimited(Table::Meta, SWEPT_KEY, next.map(|next| next.encode_to_vec().into()));
+    tx.head_mut().own_slots = Some(OwnSlots { has_leftovers: outcome.more, ..own });
+    Ok(outcome)
+}
+
+fn swept(tx: &Transaction<'_>) -> Result<StatePosition, Failure> {
+    StatePosition::decode(tx.read(Table::Meta, &SWEPT_KEY)?.unwrap_or_default())
+        .map_err(|error| Failure::internal(format!("the position of the last sweep: {error}")))
+}
+
+/// Makes the sweep begin again if its position is this key, which must not stay in the state.
+pub(crate) fn forget_position_at(key: &[u8], tx: &mut Transaction<'_>) -> Result<(), Failure> {
+    if tx.head().own_slots.is_some_and(|own| own.has_leftovers) && swept(tx)?.next_key == key {
+        tx.write_unlimited(Table::Meta, SWEPT_KEY, None);
+    }
+    Ok(())
+}
+
+/// Returns the number of deleted items, and the next position.
+fn sweep_items(
+    tx: &mut Transaction<'_>,
+    own: SlotRange,
+    from: &StatePosition,
+    slot_of_sql_key: SlotOfSqlKey,
+) -> Result<(usize, Option<StatePosition>), Failure> {
+    let (mut items, next) = walk(tx, from, slot_of_sql_key)?;
+    items.retain(|item| !own.covers(item.slot));
+    let removed = items.len();
     for Item { table, key, .. } in items {
         let may_expire = table == Table::Data && tx.head().expiring_values > 0;
         match if may_expire { tx.stored(&key)? } else { None } {
@@ -127,7 +159,26 @@ pub fn sweep_leftovers(tx: &mut Transaction<'_>, slot_of_sql_key: SlotOfSqlKey) 
             None => tx.write_unlimited(table, key, None),
         }
     }
-    tx.write_unlimited(Table::Meta, SWEPT_KEY, next.map(|next| next.encode_to_vec().into()));
-    tx.head_mut().own_slots = Some(OwnSlots { has_leftovers: outcome.more, ..own });
-    Ok(outcome)
+    let in_index = StatePosition { in_databases: true, in_expiry_index: true, next_key: Bytes::new() };
+    Ok((removed, next.or((tx.head().expiring_values > 0).then_some(in_index))))
+}
+
+/// An erased value no longer says when it expires, so its entry in the index, which has its name, must be found there.
+fn sweep_expiry_index(
+    tx: &mut Transaction<'_>,
+    own: SlotRange,
+    from: &StatePosition,
+) -> Result<(usize, Option<StatePosition>), Failure> {
+    let mut index_keys = first_keys(tx, Table::Expiry, &from.next_key, None, STEP_ENTRIES + 1)?;
+    let next = index_keys.get(STEP_ENTRIES).map(|next_key| StatePosition { next_key: next_key.clone(), ..*from });
+    index_keys.truncate(STEP_ENTRIES);
+    let mut removed = 0;
+    for index_key in &index_keys {
+        let (expires_at_ms, key) = decode_expiry_key(index_key)?;
+        if !own.has_key(key) {
+            tx.move_expiry(&index_key.slice_ref(key), expires_at_ms, 0);
+            removed += 1;
+        }
+    }
+    Ok((removed, next))
 }

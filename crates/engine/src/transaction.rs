@@ -10,6 +10,7 @@ use cirrus_proto::{Failure, Reason, routing};
 use crate::bounds::{check_key, check_value};
 use crate::encoding::{decode_header, decode_value, encode_value, expiry_key};
 use crate::sessions::Admitted;
+use crate::view::WithErased;
 use crate::write_set::WriteSet;
 use crate::{ExpiryCheck, ShardHead, View, Visit};
 
@@ -230,6 +231,11 @@ impl<'v> Transaction<'v> {
     /// largest possible time, so that the value practically never expires.
     pub(crate) fn expiry_after(&self, ttl_ms: u64) -> u64 {
         if ttl_ms == 0 { 0 } else { self.head.clock_ms.saturating_add(ttl_ms) }
+    }
+
+    /// Visits a table's pairs from `start` on, like [`View::scan_with_erased`].
+    pub(crate) fn scan_with_erased(&self, table: Table, start: &[u8], visit: Visit<'_>) -> Result<(), Failure> {
+        Ok(self.writes.scan_over(&WithErased(self.view), table, start, None, visit)?)
     }
 
     /// Returns the key's value even if it has expired.

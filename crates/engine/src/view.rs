@@ -18,6 +18,30 @@ pub trait View {
     /// Visits pairs with `start <= key < end` in byte order, until `visit` returns `Break`. Without an `end`, visits all later keys. If
     /// `end` is not above `start`, the range is empty.
     fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError>;
+
+    /// Like [`View::scan`], but also visits the entries of erased users, which all other reads hide. The values may be encrypted.
+    fn scan_with_erased(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
+        self.scan(table, start, end, visit)
+    }
+}
+
+/// A view whose scans are those of [`View::scan_with_erased`].
+pub(crate) struct WithErased<'v>(pub(crate) &'v dyn View);
+
+impl View for WithErased<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        self.0.get(table, key)
+    }
+
+    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+        self.0.scan_with_erased(table, start, end, visit)
+    }
 }
 
 /// The state could not be read. The message is for the node's operator.

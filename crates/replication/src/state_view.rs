@@ -59,6 +59,16 @@ impl View for StateView<'_> {
     ) -> Result<(), ViewError> {
         scan_opened(self.0.keys(), table, visit, |visit| self.0.scan(table, start, end, visit))
     }
+
+    fn scan_with_erased(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
+        self.0.scan(table, start, end, visit).map_err(view_error)
+    }
 }
 
 /// The part of the newest state that is in memory. A disk that does not respond cannot delay its reads. If one of them would need the disk,

@@ -36,9 +36,11 @@ pub(super) fn bytes_of(base: &Base) -> u64 {
     base.chunks.iter().map(|chunk| chunk.bytes).sum()
 }
 
-/// Whether a base will do for the target's last backup. An older one does until the log after it is larger than itself.
+/// Whether a base will do for the target's last backup. An older one does until the log after it is larger than itself, or a
+/// user is erased.
 pub(super) fn serves(base: &Base, log: &ArchivedLogProgress, target: &BackupTarget) -> bool {
     let may_be_older = !target.running.is_some_and(|running| running.full)
+        && !base.precedes_erasure
         && log.bytes.saturating_sub(base.log_bytes_before) <= bytes_of(base);
     is_complete(base) && (base.backup_number == target.last_number || may_be_older)
 }

@@ -1,19 +1,22 @@
 //! Erases users by destroying their keys, and rotates the cluster keys.
 //!
 //! Once the catalog has the erasure, the users' values can no longer be opened, and count as missing. Each node then rewrites its key ring.
-//! Deleting the unreadable entries afterwards only frees their space, and removes their names from the state.
+//! Deleting the unreadable entries afterwards only frees their space, and removes their names from the state. A shard that has
+//! given the users away in a split has these names, too, until it has swept its leftovers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use cirrus_engine::effect;
+use cirrus_engine::{ShardHead, effect};
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Effect, ReadState, RemoveErased, StoredEncryption, Table, history_request};
+use cirrus_proto::internal::v1::{
+    Command, Effect, ReadState, RemoveErased, StoredEncryption, Table, history_request, reply,
+};
 use cirrus_proto::v1::{
     EraseUsersRequest, EraseUsersResponse, GetSecurityStatusResponse, RotateClusterKeysRequest,
-    RotateClusterKeysResponse,
+    RotateClusterKeysResponse, SlotRange,
 };
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, routing};
 use cirrus_sql::DatabaseId;
 use tokio::time::Instant;
 
@@ -30,6 +33,11 @@ pub(super) fn add_erasures(record: &mut StoredEncryption, generations: impl Into
     for (leaf, generation) in generations {
         record.generations.entry(leaf).and_modify(|known| *known = generation.max(*known)).or_insert(generation);
     }
+}
+
+/// Returns the slots of a user's databases and keys. They differ only if the name has a `}`, and so is a whole key instead of a hash tag.
+fn slots_of(user: &[u8]) -> [SlotRange; 2] {
+    [SlotRange::of_user(user), SlotRange::of_key(user)]
 }
 
 impl ClusterNode {
@@ -128,55 +136,77 @@ impl ClusterNode {
             status.nodes.into_iter().filter(|node| node.key_ring_version < status.key_ring_version).collect();
         let mut response =
             EraseUsersResponse { pending_nodes, abandoned_keys: status.abandoned_keys, ..Default::default() };
-        let mut by_shard: BTreeMap<u32, Vec<Bytes>> = BTreeMap::new();
-        for user in users {
-            by_shard.entry(self.shard_of_user(&user)?).or_default().push(user);
-        }
-        for (shard_id, users) in by_shard {
-            self.remove_erased(shard_id, users, &mut response).await.map_err(|failure| {
-                let message = format!(
-                    "the keys are destroyed, but not all names are deleted: repeat the command. {}",
-                    failure.message
-                );
-                Failure { message, ..failure }
-            })?;
-        }
+        self.remove_names(&users, &mut response).await.map_err(|failure| {
+            let message = format!(
+                "the keys are destroyed, but not all names are deleted: repeat the command. {}",
+                failure.message
+            );
+            Failure { message, ..failure }
+        })?;
         Ok(response)
+    }
+
+    /// Deletes the entries of erased users in every shard that may have some. A shard that is split off in the meantime may have copied
+    /// entries that were not deleted yet, so this goes on until the leaders know of no further shard.
+    async fn remove_names(&self, users: &[Bytes], counts: &mut EraseUsersResponse) -> Result<(), Failure> {
+        let first_shard_count = self.member_of()?.first_shard_count;
+        let ancestor = |slots: SlotRange| routing::shard_of_slot(slots.first as u16, first_shard_count);
+        let ancestors: BTreeSet<u32> = users.iter().flat_map(|user| slots_of(user)).map(ancestor).collect();
+        let mut done = BTreeSet::new();
+        loop {
+            let mut ends = self.log_ends(|slots| ancestors.contains(&ancestor(slots))).await?;
+            ends.retain(|end| done.insert(end.shard_id));
+            if ends.is_empty() {
+                return Ok(());
+            }
+            for end in ends {
+                let has_users = users.iter().flat_map(|user| slots_of(user)).any(|slot| end.follows(slot));
+                if has_users || self.has_leftovers(end.shard_id).await? {
+                    self.remove_erased(end.shard_id, users, counts).await?;
+                }
+                // The shard's copy in an archive may have names even if the shard itself had none left.
+                let last = Command::own(Kind::RemoveErased(RemoveErased::default()));
+                self.command(end.shard_id, last, Instant::now() + REQUEST_BOUND, true).await?;
+            }
+        }
+    }
+
+    /// Asks a shard's leader whether it still has data of other shards.
+    async fn has_leftovers(&self, shard_id: u32) -> Result<bool, Failure> {
+        let request = ReadState { table: Table::Meta.into(), start: ShardHead::KEY.into(), ..ReadState::default() };
+        let page = self.ask_leader(shard_id, history_request::Kind::ReadState(request)).await?.page.unwrap_or_default();
+        let head = page.pairs.first().map(ShardHead::stored_by).transpose()?.flatten();
+        Ok(head.and_then(|head| head.own_slots).is_some_and(|own| own.has_leftovers))
     }
 
     async fn remove_erased(
         &self,
         shard_id: u32,
-        users: Vec<Bytes>,
+        users: &[Bytes],
         counts: &mut EraseUsersResponse,
     ) -> Result<(), Failure> {
         for table in [Table::Data, Table::Sql, Table::Expiry] {
             let mut next_key = Some(Bytes::new());
             while let Some(start) = next_key {
-                let request = ReadState { table: table.into(), start, users: users.clone(), with_pages: true };
-                let page = self
-                    .ask_leader(shard_id, history_request::Kind::ReadState(request))
-                    .await?
-                    .page
-                    .unwrap_or_default();
+                let request = ReadState { table: table.into(), start, users: users.to_vec(), with_pages: true };
+                let answer = self.ask_leader(shard_id, history_request::Kind::ReadState(request)).await?;
+                let page = answer.page.unwrap_or_default();
                 let mut by_user: BTreeMap<Vec<u8>, Vec<Effect>> = BTreeMap::new();
                 for pair in &page.pairs {
-                    counts.keys += u64::from(table == Table::Data);
-                    counts.databases +=
-                        u64::from(table == Table::Sql && cirrus_sql::database_of_entry(&pair.key).is_some());
                     let user = user_of_entry(table, &pair.key, true).unwrap_or_default().into_owned();
                     by_user.entry(user).or_default().push(effect::delete(table, pair.key.clone()));
                 }
                 for (user, deletions) in by_user {
                     for deletions in deletions.chunks(DELETIONS_AT_ONCE) {
                         let removal = RemoveErased { user: user.clone().into(), deletions: deletions.to_vec() };
-                        self.command(
-                            shard_id,
-                            Command::own(Kind::RemoveErased(removal)),
-                            Instant::now() + REQUEST_BOUND,
-                            true,
-                        )
-                        .await?;
+                        let (command, deadline) =
+                            (Command::own(Kind::RemoveErased(removal)), Instant::now() + REQUEST_BOUND);
+                        if let Some(reply::Kind::Sweep(swept)) =
+                            self.command(shard_id, command, deadline, true).await?.value.kind
+                        {
+                            let count = if table == Table::Data { &mut counts.keys } else { &mut counts.databases };
+                            *count += u64::from(swept.removed);
+                        }
                     }
                 }
                 next_key = page.next_key;

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_engine::{Transaction, effect, named_database, restoring, schedules};
+use cirrus_engine::{Transaction, archiving, effect, named_database, restoring, schedules};
 use cirrus_proto::internal::v1::restore_user::Step;
 use cirrus_proto::internal::v1::{Done, Effect, Load, RemoveErased, RestoreUser, SweepOutcome, Table, reply};
 use cirrus_proto::routing::key_of_user;
@@ -46,12 +46,22 @@ pub(super) fn load(command: &Load, transaction: &mut Transaction<'_>) -> Result<
     Ok(reply::Kind::Done(Done {}))
 }
 
+/// The reply counts the keys and databases that were deleted. It leaves out the leftovers of a split, which another shard counts.
 pub(super) fn remove_erased(command: &RemoveErased, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
-    command
-        .deletions
-        .iter()
-        .try_for_each(|deletion| restoring::remove_erased(deletion.table(), &deletion.key, transaction))?;
-    Ok(reply::Kind::Done(Done {}))
+    let (own, mut removed) = (transaction.head().own_slots.map_or(SlotRange::ALL, |own| own.range()), 0);
+    for deletion in &command.deletions {
+        let counts = match deletion.table() {
+            Table::Data => own.has_key(&deletion.key),
+            _ => {
+                cirrus_sql::database_of_entry(&deletion.key).is_some_and(|id| own.covers(SlotRange::of_user(&id.user)))
+            }
+        };
+        removed += u32::from(restoring::remove_erased(deletion.table(), &deletion.key, transaction)? && counts);
+    }
+    if command.deletions.is_empty() {
+        archiving::note_erasure(transaction)?;
+    }
+    Ok(reply::Kind::Sweep(SweepOutcome { removed, more: false }))
 }
 
 fn clear(slots: Option<SlotRange>, transaction: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
