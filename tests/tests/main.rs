@@ -13,6 +13,7 @@ mod a_follower_catches_up_while_others_write;
 mod a_lagging_follower_returns_by_snapshot;
 mod a_library_is_held_to_its_limits;
 mod a_minority_refuses;
+mod a_new_history_reuses_no_numbers;
 mod a_node_starts_only_on_its_own_data;
 mod a_paused_leader_wakes_up_deposed;
 mod a_pipeline_keeps_the_order_of_each_shard;

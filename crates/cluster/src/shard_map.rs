@@ -47,15 +47,17 @@ impl ClusterNode {
     /// CROSS_SHARD; INVALID_FIELD if the command has neither; NOT_READY.
     pub fn shard_of_command(&self, command: &Command) -> Result<u32, Failure> {
         let membership = self.member_of()?;
-        let map = membership.shard_map.read();
-        shard_of_command(command, &map).or_else(|failure| {
-            // The request may have run before a split separated its keys. The shard of its first key then still has the reply.
+        let found = shard_of_command(command, &membership.shard_map.read());
+        found.or_else(|failure| {
+            // The request may have run before a split or a restore separated its keys. The shard of its first key then still has the reply.
+            let is_restored = self.layout().backups.as_ref().is_some_and(|backups| backups.origin.is_some());
             let origin = |slots: SlotRange| routing::shard_of_slot(slots.first as u16, membership.first_shard_count);
             let mut slots = slots_of_command(command);
             let first = slots.next().filter(|first| {
-                sessions::request_id(command).is_some() && slots.all(|other| origin(other) == origin(*first))
+                sessions::request_id(command).is_some()
+                    && (is_restored || slots.all(|other| origin(other) == origin(*first)))
             });
-            first.map(|first| map.find(first.first).0).ok_or(failure)
+            first.map(|first| membership.shard_map.read().find(first.first).0).ok_or(failure)
         })
     }
 

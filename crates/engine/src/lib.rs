@@ -18,7 +18,8 @@
 //! - An expired value is treated as missing everywhere: in reads, conditions, comparisons and increments.
 //! - `TABLE_EXPIRY` has exactly one key for each value with an expiry, and [`ShardHead::expiring_values`] counts them. If the count is 0,
 //!   an unconditional put reads nothing.
-//! - Every written value gets the shard's next revision as its version, so no two writes have the same version.
+//! - Every written value gets the shard's next revision as its version, so no two writes have the same version. That also holds for
+//!   writes that a restore or a recovery has lost ([`revisions`]).
 //! - A request with an id takes effect at most once while the client's session is kept ([`sessions`]).
 //! - Each scheduled call runs at most once ([`schedules`]).
 //! - The effects from [`Transaction::finish`] do not store the head, which is the shard's clock and counters. The proposer adds
@@ -46,6 +47,7 @@ mod overlay;
 mod reads;
 mod record;
 pub mod restoring;
+pub mod revisions;
 pub mod schedules;
 pub mod sessions;
 pub mod split;

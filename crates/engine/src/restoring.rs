@@ -7,6 +7,7 @@ use cirrus_proto::{Failure, Reason};
 
 use crate::encoding::{decode_expiry_key, decode_value};
 use crate::head::Guard;
+use crate::revisions::VERSIONS_END;
 use crate::{Transaction, Value, effect, split};
 
 /// Maximum size of the keys and values that the restore of one user changes. They must fit into one log entry.
@@ -53,7 +54,7 @@ pub fn user_of_expiry(key: &[u8]) -> Option<&[u8]> {
 
 /// Makes all later versions higher than this one.
 pub fn continue_above(version: u64, tx: &mut Transaction<'_>) -> Result<(), Failure> {
-    if version > u64::MAX >> 2 {
+    if version >= VERSIONS_END {
         return Err(Failure::invalid_field("version", format!("{version} is higher than any cluster has counted")));
     }
     let head = tx.head_mut();

@@ -21,7 +21,8 @@
 //!    minute changed. All of this takes one read and three writes (five if the minute changed).
 //!
 //! Invariants:
-//! - `kept_sequences` is ascending, and contains exactly the sequences whose replies are stored.
+//! - `kept_sequences` is ascending, and contains exactly the sequences whose replies are stored, or were dropped by an erasure or a
+//!   restore.
 //! - A sequence is evaluated only if it is neither kept nor below `acknowledged_below`. A reply is removed only if its sequence is below
 //!   `acknowledged_below`, or together with the whole session. Therefore no sequence is evaluated twice while the session exists.
 //! - A session keeps at most [`Limits::session_replies`](cirrus_proto::limits::Limits::session_replies) unacknowledged replies. Each
@@ -131,7 +132,10 @@ pub fn admit(tx: &mut Transaction<'_>, command: &Command) -> Result<Admission, F
     let Some(id) = request_id(command) else { return Ok(Admission::New) };
     check_request_id(id)?;
     let client_id = session_id(command, id);
-    let session = load(tx, &client_id)?;
+    let session = match load(tx, &client_id)? {
+        None if client_id != id.client_id => from_before_credentials(tx, id)?,
+        own => own,
+    };
     let fingerprint = fingerprint(command);
     if let Some(session) = &session {
         if id.sequence < session.acknowledged_below {
@@ -289,6 +293,14 @@ fn load(tx: &Transaction<'_>, client_id: &[u8]) -> Result<Option<StoredSession>,
     decoded.map_err(|error| Failure::internal(format!("a stored session: {error}")))
 }
 
+/// Returns the session with which a caller begins if a backup has an anonymous one for its client id: the restored cluster may need
+/// credentials that the former one did not. The replies stay with the anonymous session.
+fn from_before_credentials(tx: &Transaction<'_>, id: &RequestId) -> Result<Option<StoredSession>, Failure> {
+    let restored = load(tx, &id.client_id)?.filter(|session| session.is_restored);
+    // The copy has no entry in the idle index yet.
+    Ok(restored.map(|session| StoredSession { last_used_ms: 0, is_restored: false, ..session }))
+}
+
 /// Returns the name of a client's session. Callers cannot reach each other's sessions, even if they know or guess the client id.
 fn session_id(command: &Command, id: &RequestId) -> Bytes {
     let Some(caller) = command.caller.as_ref().filter(|caller| !caller.is_anonymous()) else {
@@ -301,7 +313,7 @@ fn session_id(command: &Command, id: &RequestId) -> Bytes {
 
 fn repeat(tx: &Transaction<'_>, client_id: &[u8], id: &RequestId, fingerprint: &[u8; 32]) -> Result<Reply, Failure> {
     let Some(stored) = tx.read(Table::Sessions, &layout::reply_key(client_id, id.sequence))? else {
-        let text = format!("sequence {} took effect, but its reply was erased with its user", id.sequence);
+        let text = format!("sequence {} took effect, but an erasure or a restore has dropped its reply", id.sequence);
         return Err(Failure::new(Reason::RequestIdExpired, text));
     };
     let corrupt = |error| Failure::internal(format!("a kept reply: {error}"));

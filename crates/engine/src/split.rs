@@ -69,9 +69,13 @@ pub fn new_head(request: &SplitShard, head: ShardHead) -> Result<ShardHead, Fail
 /// `CROSS_SHARD` if a split has separated its keys. But if the command ran before that, it may pass, and only gets its stored reply.
 pub fn check_slots(command: &Command, tx: &mut Transaction<'_>) -> Result<(), Failure> {
     let Some(own) = tx.head().own_slots else { return Ok(()) };
-    let mut slots = slots_of_command(command);
-    own.check(slots.next())?;
-    let Some(position) = slots.position(|slot| !own.range().covers(slot)) else { return Ok(()) };
+    own.check(slots_of_command(command).next())?;
+    check_together(command, own.range(), tx)
+}
+
+/// Fails with `CROSS_SHARD` unless the command's further keys are in these slots, too, or it has run before and only gets its stored reply.
+pub fn check_together(command: &Command, own: SlotRange, tx: &mut Transaction<'_>) -> Result<(), Failure> {
+    let Some(position) = slots_of_command(command).skip(1).position(|slot| !own.covers(slot)) else { return Ok(()) };
     if let Admission::Repeat(_) = sessions::admit(tx, command)? {
         return Ok(());
     }
@@ -82,8 +86,8 @@ pub fn check_slots(command: &Command, tx: &mut Transaction<'_>) -> Result<(), Fa
     };
     let (key, other) = (name(0), name(position + 1));
     let text = format!(
-        "keys \"{key}\" and \"{other}\" are in different shards since a split; keys of one atomic request need a common hash tag, as \
-         in \"{{user1}}.name\" and \"{{user1}}.mail\""
+        "keys \"{key}\" and \"{other}\" are in different shards since a split or a restore; keys of one atomic request need a common \
+         hash tag, as in \"{{user1}}.name\" and \"{{user1}}.mail\""
     );
     Err(Failure::new(Reason::CrossShard, text).with("key", key).with("other_key", other))
 }

@@ -384,3 +384,18 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn merged_sessions_remember_requests_whose_replies_are_missing_or_differ() {
+    let (mut one, mut other, mut merged) = (Shard::new(), Shard::new(), Shard::new());
+    let first = one.run(incr("c", 1, 0)).unwrap();
+    one.run(incr("c", 2, 0)).unwrap();
+    other.run(incr("c", 2, 0)).unwrap();
+    other.run(incr("c", 3, 0)).unwrap();
+    let mut lacking = other.view.table(Table::Sessions).clone();
+    lacking.retain(|key, _| !(sessions::is_reply_key(key) && key.ends_with(&[3])));
+    merged.view.apply(&sessions::merge([one.view.table(Table::Sessions), &lacking], false).unwrap());
+    assert_eq!(merged.run(incr("c", 1, 0)).unwrap(), first);
+    assert_eq!([2, 3].map(|sequence| merged.reason(incr("c", sequence, 0))), [Reason::RequestIdExpired; 2]);
+    assert_eq!(merged.evaluated, 0);
+}

@@ -184,6 +184,16 @@ impl Evaluator for ShardEvaluator {
         transaction: &mut Transaction<'_>,
         place: Place,
     ) -> Result<Evaluated, Stopped> {
+        // After a restore, a request with an id gets here even if its keys are in different shards, since it may be a retry. A shard that
+        // has been split has checked that already.
+        let may_have_several_keys = matches!(command.kind, Some(Kind::Batch(_) | Kind::Transact(_) | Kind::Call(_)));
+        if may_have_several_keys
+            && self.shard_id != CATALOG_SHARD
+            && transaction.head().own_slots.is_none()
+            && sessions::request_id(command).is_some()
+        {
+            split::check_together(command, self.catalog.slots_of(self.shard_id, transaction.head())?, transaction)?;
+        }
         // These commands bring the rights and the keys, so they cannot wait for them.
         let is_upkeep = self.shard_id == CATALOG_SHARD || matches!(command.kind, Some(Kind::RequireCatalog(_)));
         match is_upkeep && command.caller.is_none() {

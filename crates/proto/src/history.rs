@@ -3,6 +3,10 @@
 use crate::internal::v1::{ArchiveEnd, ArchiveGap, BackupTarget, ShardEnd, StoredLayout};
 use crate::internal::v1::{CommandRecord, Effect, LogCursor, LogSegment, LoggedProposal, StoredBackups, StoredFence};
 use crate::v1::{ChangeAddress, Moment, SlotRange};
+use crate::{Failure, Reason};
+
+/// The metadata field that tells a cursor of another history from one whose entries are only gone.
+const OTHER_HISTORY: &str = "other_history";
 
 /// A command in a shard's log.
 #[derive(Clone, Copy, Debug)]
@@ -60,11 +64,22 @@ impl LogCursor {
         self.slots.is_some_and(|slots| slots.covers(slot))
     }
 
+    /// Returns the failure for a cursor that does not fit its shard's log.
+    pub fn misfit(&self) -> Failure {
+        let text = format!(
+            "entry {} of shard {} is not the one that the position or the archive names, which must come from another history. Were old \
+             data directories put back?",
+            self.index, self.shard_id
+        );
+        Failure::new(Reason::HistoryPurged, text).with(OTHER_HISTORY, true)
+    }
+
     /// Moves the cursor into an entry, after some of its commands.
     pub fn enter(&mut self, entry: &LoggedProposal, commands_read: u32) {
         let Some(proposal) = &entry.proposal else { return };
         self.fence = Some(StoredFence { term: proposal.term, sequence: proposal.sequence.saturating_sub(1) });
         (self.index, self.commands_read) = (entry.index.saturating_sub(1), commands_read);
+        self.clock_ms = self.clock_ms.max(proposal.clock_ms);
     }
 
     /// Moves the cursor past an entry. If the entry gives some of the followed slots to a new shard, returns the cursor for these.
@@ -85,6 +100,13 @@ impl LogCursor {
             (self.index, self.fence, self.commands_read) = (segment.last_index, segment.fence, 0);
             self.clock_ms = self.clock_ms.max(segment.clock_ms);
         }
+    }
+}
+
+impl Failure {
+    /// Whether a log no longer has the wanted entries, so that the archive may help. It cannot if the reader comes from another history.
+    pub fn is_only_purged(&self) -> bool {
+        self.reason == Reason::HistoryPurged && !self.metadata.contains_key(OTHER_HISTORY)
     }
 }
 

@@ -23,7 +23,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_engine::{Overlay, ShardHead};
+use cirrus_engine::{Overlay, revisions};
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::ShardState;
@@ -121,7 +121,7 @@ impl<E: Evaluator> Executor<E> {
 
     /// Loads the applied state to begin evaluating in a term, or to begin again after a failed proposal.
     fn begin(&self, term: u64) -> Option<Leadership> {
-        let loaded = ShardHead::load(&StateView(&self.state)).and_then(|head| {
+        let loaded = revisions::head_for_leader(&StateView(&self.state)).and_then(|head| {
             let fence = read_fence(&self.state).map_err(Failure::internal)?;
             Ok((head, if fence.term == term { fence.sequence } else { 0 }))
         });

@@ -99,7 +99,8 @@ impl ClusterNode {
     /// Makes a place this cluster's, unless it is already. Returns the archive's id, and the number of its last backup.
     async fn claim(&self, url: &str) -> Result<(u64, u64), Failure> {
         let (archive, layout) = (Archive::open(url).await?, self.layout());
-        let (cluster_id, recoveries) = (self.member_of()?.cluster_id.clone(), layout.recoveries());
+        let (cluster_id, (history_id, recoveries)) =
+            (self.member_of()?.cluster_id.clone(), self.history_id_and_recoveries()?);
         // Reading a place that hangs blocks a thread, even after the request has ended. So the task keeps its turn until then.
         let (turn, read) = (self.claims.clone().acquire_owned().await, archive.clone());
         let marker = tokio::spawn(async move { (read.marker().await, turn).0 });
@@ -108,13 +109,22 @@ impl ClusterNode {
                 "{url} has the backups of cluster {}: choose an empty place",
                 found.cluster_id.escape_debug()
             ))),
-            Some(found) if found.recoveries != recoveries => Err(refused(format!(
+            Some(found) if found.recoveries < recoveries => Err(refused(format!(
                 "{url} has this cluster's history from before its recovery: choose an empty place"
+            ))),
+            Some(found) if (found.history_id, found.recoveries) != (history_id, recoveries) => Err(refused(format!(
+                "{url} has the history of another cluster with the same id and certificates: choose an empty place"
             ))),
             Some(found) => Ok((found.archive_id, archive.backup_numbers().await?.last().copied().unwrap_or(0))),
             None => {
                 let origin = layout.backups.as_ref().and_then(|backups| backups.origin.clone());
-                let marker = ArchiveMarker { archive_id: rand::random::<u64>().max(1), cluster_id, recoveries, origin };
+                let marker = ArchiveMarker {
+                    archive_id: rand::random::<u64>().max(1),
+                    cluster_id,
+                    recoveries,
+                    origin,
+                    history_id,
+                };
                 archive.begin(&marker).await.map(|()| (marker.archive_id, 0))
             }
         }

@@ -101,7 +101,12 @@ impl ClusterNode {
 
     /// Names the history in which this cluster's log indexes have their meaning.
     fn branch(&self) -> Result<String, Failure> {
-        Ok(format!("{:.8}.{}", self.member_of()?.cluster_id, self.layout().recoveries()))
+        let cluster_id = &self.member_of()?.cluster_id;
+        Ok(match self.history_id_and_recoveries()? {
+            // The positions that an earlier version has sent stay valid.
+            (0, recoveries) => format!("{cluster_id:.8}.{recoveries}"),
+            (history_id, recoveries) => format!("{cluster_id:.8}.{recoveries}.{history_id:x}"),
+        })
     }
 
     /// Returns cursors before all changes from a time on, as far as the history reaches, and the time from which they miss nothing.
@@ -116,7 +121,11 @@ impl ClusterNode {
         };
         let (mut cursors, backup_is_early_enough) = match manifest {
             Some(manifest) => {
-                let ends = manifest.shards.iter().map(|shard| LogCursor { clock_ms: manifest.at_ms, ..end_of(shard) });
+                let ends = manifest
+                    .shards
+                    .iter()
+                    .map(end_of)
+                    .map(|end| LogCursor { clock_ms: end.clock_ms.max(manifest.at_ms), ..end });
                 (ends.filter(|end| end.slots.is_some_and(is_wanted)).collect(), manifest.at_ms < since_ms)
             }
             None => (self.log_ends(is_wanted).await?, false),
@@ -188,7 +197,7 @@ impl Follower {
         let Some(followed) = self.shards.get_mut(&shard_id) else { return Ok(()) };
         let read = async {
             if self.until_now && followed.last_index.is_none() {
-                followed.last_index = Some(self.node.log_end(shard_id).await?.index);
+                followed.last_index = Some(self.node.log_end_after(&followed.cursor).await?);
             }
             match has_entries? {
                 true => self.reader.read(&self.node, &followed.cursor, self.since_ms).await,

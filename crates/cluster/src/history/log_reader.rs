@@ -1,8 +1,8 @@
 //! Reads a shard's log from its replicas, or from the archive once they have purged it.
 
 use cirrus_archive::ArchivedLog;
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{LogCursor, LogSegment};
-use cirrus_proto::{Failure, Reason};
 
 use crate::node::ClusterNode;
 
@@ -21,7 +21,7 @@ impl LogReader {
         since_ms: u64,
     ) -> Result<LogSegment, Failure> {
         let purged = match node.read_replicas(cursor).await {
-            Err(failure) if failure.reason == Reason::HistoryPurged => failure,
+            Err(failure) if failure.is_only_purged() => failure,
             other => return other,
         };
         let Some(target) = node.layout().archive().cloned() else {

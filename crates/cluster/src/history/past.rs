@@ -1,6 +1,6 @@
 //! Fills excerpts, from a backup for the past and from the shards' leaders for the present, and answers reads of the past.
 
-use cirrus_archive::base_of;
+use cirrus_archive::{base_of, end_of};
 use cirrus_engine::{View as _, check_key, named_database};
 use cirrus_evaluator::databases::{database_id, results, statements};
 use cirrus_machine::threads;
@@ -74,12 +74,13 @@ impl ClusterNode {
         let no_archive =
             || Failure::new(Reason::HistoryPurged, "the cluster has no archive: `cirrus backup create URL` begins one");
         let archive = self.archiver(self.layout().archive().ok_or_else(no_archive)?).checked().await?;
-        for (base, start) in
-            archive.manifest_until(excerpt.earliest_ms()).await?.shards.iter().map(base_of).collect::<Vec<_>>()
-        {
+        for shard in archive.manifest_until(excerpt.earliest_ms()).await?.shards {
+            let (base, start) = base_of(&shard);
             if excerpt.owners_in(start.slots).is_empty() {
                 continue;
             }
+            // The chunks may be newer than `start`.
+            self.check_fits_log(&end_of(&shard)).await?;
             for chunk in &base.chunks {
                 let pairs = if excerpt.may_need(chunk) { archive.read_chunk(&base, chunk).await? } else { continue };
                 for pairs in pairs.chunks(PAIRS_IN_A_TURN) {
@@ -136,12 +137,11 @@ impl ClusterNode {
             if excerpt.owners_in(cursor.slots).is_empty() {
                 continue;
             }
-            let last_index = self.log_end(cursor.shard_id).await?.index;
+            let last_index = self.log_end_after(&cursor).await?;
             'shard: while cursor.index < last_index && !excerpt.owners_in(cursor.slots).is_empty() {
                 let segment = match reader.read(self, &cursor, 0).await {
                     Err(failure)
-                        if failure.reason == Reason::HistoryPurged
-                            && self.is_gap_after(excerpt.latest_ms(), &cursor).await? =>
+                        if failure.is_only_purged() && self.is_gap_after(excerpt.latest_ms(), &cursor).await? =>
                     {
                         break;
                     }

@@ -11,7 +11,7 @@ use prost::Message as _;
 const TEXT_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) fn encode(branch: &str, cursors: impl Iterator<Item = LogCursor>, since_ms: u64) -> String {
-    let cursors = cursors.map(|cursor| LogCursor { clock_ms: 0, ..cursor }).collect();
+    let cursors = cursors.collect();
     BASE64_URL_SAFE_NO_PAD.encode(FollowPosition { branch: branch.to_owned(), cursors, since_ms }.encode_to_vec())
 }
 

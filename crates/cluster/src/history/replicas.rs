@@ -59,7 +59,11 @@ impl ClusterNode {
                 answer.segment = Some(segment);
             }
             Kind::AwaitLog(index) => answer.position = Some(self.await_entry(&*replica()?, index, deadline).await?),
-            Kind::LogEnd(_) => answer.position = Some(self.own_log_end(&*replica()?, deadline).await?),
+            Kind::LogEnd(_) => {
+                let shard = replica()?;
+                answer.position = Some(self.own_log_end(&shard, deadline).await?);
+                answer.last_log_index = shard.survivor().last_log_id.map(|last| last.index);
+            }
             Kind::LogStart(_) => {
                 let shard = replica()?;
                 self.check_follows_leader(&shard)?;
@@ -219,7 +223,30 @@ impl ClusterNode {
     /// Waits for a moment for entries after a cursor. Returns whether there are any.
     pub(crate) async fn await_log(&self, cursor: &LogCursor) -> Result<bool, Failure> {
         let answer = self.ask_replicas(cursor.shard_id, Kind::AwaitLog(cursor.index)).await?;
-        Ok(answer.position.is_some_and(|position| position.index > cursor.index))
+        let applied_index = answer.position.unwrap_or_default().index;
+        if applied_index < cursor.index {
+            self.log_end_after(cursor).await?;
+        }
+        Ok(applied_index > cursor.index)
+    }
+
+    /// Returns the index of [`Self::log_end`]. Refuses a cursor beyond the shard's log, whose reader would miss the entries in between.
+    pub(crate) async fn log_end_after(&self, cursor: &LogCursor) -> Result<u64, Failure> {
+        let answer = self.ask_leader(cursor.shard_id, Kind::LogEnd(Blank {})).await?;
+        // The position itself proves nothing, since a follower may apply entries before its leader does.
+        match answer.last_log_index {
+            Some(last_index) if last_index < cursor.index => Err(cursor.misfit()),
+            _ => Ok(answer.position.unwrap_or_default().index),
+        }
+    }
+
+    /// Checks that a cursor from the archive belongs to its shard's present log, as far as that still shows it.
+    pub(crate) async fn check_fits_log(&self, cursor: &LogCursor) -> Result<(), Failure> {
+        self.log_end_after(cursor).await?;
+        match self.ask_leader(cursor.shard_id, Kind::ReadLog(*cursor)).await {
+            Err(failure) if !failure.is_only_purged() => Err(failure),
+            _ => Ok(()),
+        }
     }
 
     /// Returns a position after all changes that a shard has acknowledged.

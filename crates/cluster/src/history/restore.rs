@@ -6,8 +6,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use cirrus_access::Policy;
 use cirrus_archive::{ArchivedLog, base_of};
-use cirrus_engine::{MemoryView, ShardHead, effect, schedules, sessions};
+use cirrus_engine::{MemoryView, ShardHead, effect, revisions, schedules, sessions};
 use cirrus_evaluator::catalog::{self, CATALOG_SHARD, is_definition};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::effect::Change;
@@ -187,10 +188,14 @@ impl ClusterNode {
             plan.manifest.shards.iter().map(|shard| self.load_shard(plan, shard, token, progress)).collect();
         let collected: Vec<Collected> =
             futures::stream::iter(loading).buffer_unordered(SHARDS_AT_ONCE).try_concat().await?;
-        let revision = collected.iter().map(|shard| shard.revision).max().unwrap_or(0);
+        let known_revision = collected.iter().map(|shard| shard.revision).max().unwrap_or(0);
+        let revision = revisions::above_lost_writes(known_revision, self.now_ms());
         let catalog = collected.iter().find(|shard| shard.cursor.shard_id == CATALOG_SHARD);
         let catalog =
             &catalog.ok_or_else(|| Failure::new(Reason::ArchiveDamaged, "the manifest lacks the catalog"))?.data;
+        let access = catalog::record::<StoredAccess>(catalog)?.0;
+        let become_anonymous =
+            Policy::new(access.clone())?.is_enforced() && !self.evaluators.rights().policy().is_enforced();
 
         let mut loader = Loader::new(self, token)?;
         for schedule in catalog::schedules(catalog)? {
@@ -209,14 +214,14 @@ impl ClusterNode {
             let overlaps = |shard: &&Collected| {
                 shard.cursor.slots.is_some_and(|old| old.first <= slots.last && slots.first <= old.last)
             };
-            let merged =
-                sessions::merge(collected.iter().filter(overlaps).map(|shard| shard.data.table(Table::Sessions)))?;
+            let tables = collected.iter().filter(overlaps).map(|shard| shard.data.table(Table::Sessions));
+            let merged = sessions::merge(tables, become_anonymous)?;
             for effect in merged {
                 loader.push(shard_id, effect).await?;
             }
             loader.send(shard_id, revision).await?;
         }
-        let mut effects = sessions::merge([catalog.table(Table::Sessions)])?;
+        let mut effects = sessions::merge([catalog.table(Table::Sessions)], become_anonymous)?;
         effects.extend(
             catalog
                 .table(Table::Catalog)
@@ -229,9 +234,9 @@ impl ClusterNode {
         }
         let catalog_index = loader.send(CATALOG_SHARD, 0).await?;
         self.fence(catalog_index, Instant::now() + REQUEST_BOUND).await?;
-        match catalog::record::<StoredAccess>(catalog)?.0 {
-            access if access.version == 0 => Ok(()),
-            access => self.restore_access(&access, Instant::now() + REQUEST_BOUND).await,
+        match access.version {
+            0 => Ok(()),
+            _ => self.restore_access(&access, Instant::now() + REQUEST_BOUND).await,
         }
     }
 

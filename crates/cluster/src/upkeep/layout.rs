@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
 use cirrus_machine::threads;
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{NodeIdentity, StoredLayout};
 use cirrus_proto::settings::TRANSFER_MIB_PER_SECOND;
+use cirrus_proto::{Failure, Reason};
 use tokio::time::Instant;
 
 use super::identity;
@@ -28,6 +28,8 @@ pub(crate) struct KnownLayout {
     pub(crate) read_at: u64,
     /// The ids of the nodes that the catalog listed then.
     pub(crate) member_ids: BTreeSet<u64>,
+    /// The id that the cluster's history had then.
+    history_id: u64,
     /// The schedules that splits must take into account.
     pub(crate) schedules: Arc<[SpreadSchedule]>,
 }
@@ -41,6 +43,15 @@ impl ClusterNode {
     /// Whether the node has put a catalog into force that lists it: its feature level, its rights and its layout.
     pub(crate) fn has_read_catalog(&self) -> bool {
         self.layout.read().member_ids.contains(&self.config.node_id)
+    }
+
+    /// Returns the id of the cluster's history, and the number of its recoveries. Log indexes only have a meaning together with these.
+    pub(crate) fn history_id_and_recoveries(&self) -> Result<(u64, u64), Failure> {
+        if !self.has_read_catalog() {
+            return Err(Failure::new(Reason::NotReady, "this node does not have the catalog yet"));
+        }
+        let known = self.layout.read();
+        Ok((known.history_id, known.layout.recoveries()))
     }
 }
 
@@ -70,15 +81,16 @@ pub(crate) async fn learn(node: &ClusterNode) -> Result<(), Failure> {
     if applied() <= node.layout.read().read_at {
         return Ok(());
     }
-    let (read_at, layout, member_ids) = loop {
+    let (read_at, layout, member_ids, cluster) = loop {
         let (before, layout) = (applied(), catalog::layout(&catalog.view())?);
         let member_ids = catalog::nodes(&catalog.view())?.into_keys().collect();
+        let cluster = catalog::cluster(&catalog.view())?.unwrap_or_default();
         if applied() == before {
-            break (before, layout, member_ids);
+            break (before, layout, member_ids, cluster);
         }
     };
     node.evaluators.rights().refresh(0, Duration::ZERO)?;
-    let level = catalog::cluster(&catalog.view())?.map_or(0, |cluster| cluster.feature_level);
+    let (level, history_id) = (cluster.feature_level, cluster.history_id);
     if level > node.replication.feature_level() {
         raise_feature_level(node, level).await?;
     }
@@ -92,7 +104,7 @@ pub(crate) async fn learn(node: &ClusterNode) -> Result<(), Failure> {
         node.limits.set(layout.limits(node.config.limits));
         node.replication.set_transfer_rate(layout.setting(&TRANSFER_MIB_PER_SECOND) << 20);
         layout.removed_node_ids.iter().for_each(|node_id| node.replication.exclude_node(*node_id));
-        *known = KnownLayout { layout: Arc::new(layout), read_at, member_ids, schedules };
+        *known = KnownLayout { layout: Arc::new(layout), read_at, member_ids, history_id, schedules };
     }
     Ok(())
 }

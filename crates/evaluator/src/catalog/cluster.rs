@@ -34,6 +34,11 @@ pub fn cluster(view: &dyn View) -> Result<Option<pb::StoredCluster>, Failure> {
     view.get(Table::Catalog, CLUSTER_KEY)?.map(|bytes| decode("cluster entry", bytes)).transpose()
 }
 
+/// Returns the id for a history that begins now.
+pub(super) fn new_history_id() -> u64 {
+    rand::random::<u64>().max(1)
+}
+
 /// A node of the cluster.
 #[derive(Clone, Debug)]
 pub struct KnownNode {
@@ -77,6 +82,7 @@ pub(crate) fn create_cluster(
             shard_count: founding.shard_count,
             feature_level: founding.feature_level.clamp(feature_level::FIRST, feature_level::MAX),
             closed: founding.closed,
+            history_id: new_history_id(),
         };
         transaction.write(Table::Catalog, Bytes::from_static(CLUSTER_KEY), stored.encode_to_vec().into())?;
         for node in &founding.nodes {

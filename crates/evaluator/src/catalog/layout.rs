@@ -14,7 +14,7 @@ use cirrus_proto::v1::ClusterEvent;
 use cirrus_proto::{Failure, Reason, feature_level, settings};
 use prost::Message as _;
 
-use super::cluster::{CLUSTER_KEY, node_key};
+use super::cluster::{CLUSTER_KEY, new_history_id, node_key};
 use super::reads::{Committed, Reads, decode};
 
 const LAYOUT_KEY: &[u8] = b"layout";
@@ -67,7 +67,13 @@ pub(crate) fn change_layout(
     let stored = stored.ok_or_else(|| Failure::new(Reason::NotReady, "the cluster is being created"))?;
     let cluster: pb::StoredCluster = decode("cluster entry", stored)?;
     check_splits(&layout, &before, cluster.shard_count)?;
-    raise_feature_level(cluster, command.feature_level, transaction)?;
+    let feature_level = raised_feature_level(&cluster, command.feature_level)?;
+    // Two groups of survivors may each be recovered, and then count the same number of recoveries.
+    let history_id = if layout.recoveries() == before.recoveries() { cluster.history_id } else { new_history_id() };
+    let changed = pb::StoredCluster { feature_level, history_id, ..cluster.clone() };
+    if changed != cluster {
+        transaction.write(Table::Catalog, Bytes::from_static(CLUSTER_KEY), changed.encode_to_vec().into())?;
+    }
     check(&layout, &before, transaction)?;
     for node_id in &layout.removed_node_ids[before.removed_node_ids.len()..] {
         transaction.remove(Table::Catalog, node_key(*node_id))?;
@@ -84,20 +90,12 @@ pub(crate) fn change_layout(
     Ok(reply::Kind::Done(pb::Done {}))
 }
 
-fn raise_feature_level(
-    cluster: pb::StoredCluster,
-    level: u32,
-    transaction: &mut Transaction<'_>,
-) -> Result<(), Failure> {
+fn raised_feature_level(cluster: &pb::StoredCluster, level: u32) -> Result<u32, Failure> {
     let (first, last) = (feature_level::LAYOUT, feature_level::MAX);
-    if !(first..=last).contains(&level.max(cluster.feature_level)) {
-        return Err(Failure::invalid_field("feature_level", format!("must be {first} to {last}, not {level}")));
+    match level.max(cluster.feature_level) {
+        raised if (first..=last).contains(&raised) => Ok(raised),
+        _ => Err(Failure::invalid_field("feature_level", format!("must be {first} to {last}, not {level}"))),
     }
-    if level > cluster.feature_level {
-        let raised = pb::StoredCluster { feature_level: level, ..cluster };
-        transaction.write(Table::Catalog, Bytes::from_static(CLUSTER_KEY), raised.encode_to_vec().into())?;
-    }
-    Ok(())
 }
 
 /// Checks that the shard map only grows, by the split that was running.

@@ -7,7 +7,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::Cause;
 use cirrus_proto::{Failure, Reason};
-use cirrus_storage::ShardLog;
+use cirrus_storage::{EncodedEntry, ShardLog};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use prost::Message as _;
 
@@ -17,6 +17,10 @@ use crate::state_machine::admits;
 
 /// The size of the entries that one call reads, unless the first one is larger.
 const READ_BYTES: usize = 1 << 20;
+/// At most this many entries are compared with a cursor. The first one usually decides.
+const COMPARED_MAX: usize = 64;
+/// Replicas skip a proposal only if the one before it was rejected, so no log has this many in a row.
+const SKIPPED_MAX: usize = 16;
 
 impl Shard {
     /// Returns the position after the last applied entry. It has slots only if the shard has taken part in a split.
@@ -47,13 +51,18 @@ impl Shard {
     /// Returns the next applied entries after a cursor. The segment is empty if there are none.
     ///
     /// # Errors
-    /// HISTORY_PURGED; INTERNAL if the log is unreadable.
+    /// HISTORY_PURGED, also if the cursor does not fit the log; INTERNAL if the log is unreadable.
     pub async fn read_log(&self, cursor: LogCursor) -> Result<LogSegment, Failure> {
         let (log, applied) = (self.log.clone(), self.position().index);
-        if applied <= cursor.index {
+        if applied < cursor.index {
             return Ok(LogSegment::empty_at(&cursor));
         }
-        threads::spawn_blocking(move || read(&log, &cursor, applied)).await.map_err(Failure::internal)?
+        let reading = move || match fits(&log, &cursor)? {
+            false => Err(cursor.misfit()),
+            true if applied == cursor.index => Ok(LogSegment::empty_at(&cursor)),
+            true => read(&log, &cursor, applied),
+        };
+        threads::spawn_blocking(reading).await.map_err(Failure::internal)?
     }
 
     /// Describes this replica for a recovery.
@@ -73,6 +82,44 @@ impl Shard {
     }
 }
 
+/// Whether the entries up to a cursor are those that its reader has passed. Entries that were purged cannot tell.
+///
+/// Nodes that are started from old copies of their directories use the same indexes again, and often the same terms and sequence numbers.
+/// But their changes have later times.
+fn fits(log: &ShardLog, cursor: &LogCursor) -> Result<bool, Failure> {
+    let (mut fence, mut skipped) = (cursor.fence.unwrap_or_default(), 0);
+    for index in (0..=cursor.index).rev().take(COMPARED_MAX) {
+        let entries = log.read(index..index + 1, 0).map_err(Failure::internal)?;
+        let Some(encoded) = entries.first().filter(|first| first.index == index && fence.sequence > 0) else { break };
+        if encoded.term < fence.term || skipped == SKIPPED_MAX {
+            return Ok(false);
+        }
+        let Some(proposal) = proposal_in(encoded)?.filter(|proposal| proposal.term == encoded.term) else { continue };
+        if admits(&fence, encoded.term, &proposal) {
+            return Ok(false);
+        } else if (proposal.term, proposal.sequence) != (fence.term, fence.sequence) {
+            skipped += 1;
+        } else if is_history(&proposal) {
+            return Ok(cursor.clock_ms == 0 || proposal.clock_ms <= cursor.clock_ms);
+        } else {
+            (fence.sequence, skipped) = (fence.sequence - 1, 0);
+        }
+    }
+    Ok(true)
+}
+
+fn proposal_in(encoded: &EncodedEntry) -> Result<Option<Proposal>, Failure> {
+    match encoded.decode().map_err(Failure::internal)?.payload {
+        Some(entry::Payload::Proposal(bytes)) => Proposal::decode(bytes).map(Some).map_err(Failure::internal),
+        _ => Ok(None),
+    }
+}
+
+/// Whether readers get to see a proposal.
+fn is_history(proposal: &Proposal) -> bool {
+    proposal.new_shard_head.is_some() || proposal.commands.iter().any(|command| command.cause() != Cause::Upkeep)
+}
+
 fn read(log: &ShardLog, cursor: &LogCursor, applied: u64) -> Result<LogSegment, Failure> {
     let entries = log.read(cursor.index + 1..applied + 1, READ_BYTES).map_err(Failure::internal)?;
     if entries.first().is_none_or(|first| first.index != cursor.index + 1) {
@@ -82,10 +129,7 @@ fn read(log: &ShardLog, cursor: &LogCursor, applied: u64) -> Result<LogSegment, 
     let (mut segment, mut fence) = (LogSegment::empty_at(cursor), cursor.fence.unwrap_or_default());
     for encoded in entries {
         segment.last_index = encoded.index;
-        let Some(entry::Payload::Proposal(bytes)) = encoded.decode().map_err(Failure::internal)?.payload else {
-            continue;
-        };
-        let mut proposal = Proposal::decode(bytes).map_err(Failure::internal)?;
+        let Some(mut proposal) = proposal_in(&encoded)? else { continue };
         // An empty entry has term 0, so the test leaves it out, too.
         if !admits(&fence, encoded.term, &proposal) {
             continue;
@@ -99,8 +143,7 @@ fn read(log: &ShardLog, cursor: &LogCursor, applied: u64) -> Result<LogSegment, 
         {
             secret.change = Some(effect::Change::Delete(true));
         }
-        if proposal.new_shard_head.is_some() || proposal.commands.iter().any(|command| command.cause() != Cause::Upkeep)
-        {
+        if is_history(&proposal) {
             segment.clock_ms = segment.clock_ms.max(proposal.clock_ms);
             segment.entries.push(LoggedProposal { index: encoded.index, proposal: Some(proposal) });
         }
@@ -124,8 +167,8 @@ mod tests {
 
     use std::sync::Arc;
 
-    use cirrus_proto::internal::v1::{Effect, Entry, LogId};
-    use cirrus_storage::{EncodedEntry, LogConfig, NodeLog};
+    use cirrus_proto::internal::v1::{Effect, Entry, LogId, StoredFence};
+    use cirrus_storage::{LogConfig, NodeLog};
 
     use super::*;
 
@@ -147,11 +190,43 @@ mod tests {
             let mut cursor = LogCursor { shard_id: 1, ..LogCursor::default() };
             let mut all = read(&log, &cursor, stop).unwrap();
             cursor.finish(&all);
+            assert!(fits(&log, &cursor).unwrap(), "{cursor:?}");
             all.append(read(&log, &cursor, 6).unwrap());
             let commands = all.entries.iter().flat_map(|entry| entry.commands(1));
             let found: Vec<_> =
                 commands.map(|command| (command.address.index, command.at_ms, command.effects.len())).collect();
             assert_eq!(found, [(1, 9, 1), (2, 9, 1), (4, 9, 1), (6, 9, 1)]);
+        }
+    }
+
+    #[test]
+    fn a_cursor_fits_only_the_log_from_which_it_came() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = Arc::new(NodeLog::open(directory.path(), LogConfig::default()).unwrap()).shard(1);
+        log.begin_replica(1, Box::new(drop)).unwrap();
+        // Entry N has sequence N in term 2, and the time 10 * N. The last one is no change.
+        let encode = |index: u64| {
+            let cause = if index == 30 { Cause::Upkeep } else { Cause::Put };
+            let commands = vec![CommandRecord { cause: cause.into(), ..CommandRecord::default() }];
+            let proposal = Proposal { term: 2, sequence: index, clock_ms: 10 * index, commands, ..Proposal::default() };
+            let payload = Some(entry::Payload::Proposal(proposal.encode_to_vec().into()));
+            Arc::new(EncodedEntry::encode(&Entry { log_id: Some(LogId { term: 2, index }), payload }).unwrap())
+        };
+        log.append((0..=30).map(encode).collect(), Box::new(drop)).unwrap();
+        for (index, (term, sequence), clock_ms, expected, why) in [
+            (25, (2, 25), 250, true, "its own"),
+            (25, (2, 25), 0, true, "an earlier version's, without the time"),
+            (30, (2, 30), 290, true, "after an entry that readers do not see"),
+            (25, (2, 25), 249, false, "the entry is later than the reader has been"),
+            (30, (2, 30), 280, false, "the same, behind an entry that readers do not see"),
+            (25, (2, 22), 250, false, "an earlier sequence"),
+            (25, (2, 40), 250, false, "a later sequence"),
+            (5, (1, 5), 250, false, "an earlier term"),
+            (25, (3, 25), 250, false, "a later term"),
+        ] {
+            let cursor =
+                LogCursor { index, fence: Some(StoredFence { term, sequence }), clock_ms, ..Default::default() };
+            assert_eq!(fits(&log, &cursor).unwrap(), expected, "{why}");
         }
     }
 }
