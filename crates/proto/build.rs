@@ -44,6 +44,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "ClusterSettings",
         "NodeDetails",
         "ShardStatus",
+        "Contact",
         "ArchiveEnd",
         "StoredAccess",
         "StoredEncryption",

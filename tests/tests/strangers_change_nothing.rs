@@ -296,6 +296,14 @@ async fn attack(setup: &SecureSetup) -> TestResult {
             connector: invited_node(setup, &stranger).await?,
             headers: vec![as_node()],
         },
+        Attacker {
+            name: "a client whose calls node 1 should pass on",
+            connector: connector(setup.path("nobody"))?,
+            headers: vec![
+                (cirrus_proto::RECEIVER_METADATA, "1".to_owned()),
+                (cirrus_proto::PASS_TO_METADATA, "2".to_owned()),
+            ],
+        },
         Attacker { name: "node 3 as node 2", connector: node_3, headers: vec![as_node()] },
     ];
     let (api, before) = (Api::new()?, state(&cirrus, &client).await?);

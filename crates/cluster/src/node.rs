@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use cirrus_evaluator::catalog::{self, CATALOG_SHARD, KnownNode};
 use cirrus_evaluator::{Evaluators, LogSettings, SuspensionSettings};
-use cirrus_machine::{Connector, Machine};
+use cirrus_machine::Machine;
 use cirrus_proto::limits::{CurrentLimits, Limits, SqlLimits};
 use cirrus_proto::{Failure, Reason, ShardMap};
-use cirrus_replication::{Node, Replication, Timing};
+use cirrus_replication::{Node, Recipient, Replication, Timing};
 use cirrus_storage::StorageConfig;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -143,6 +143,22 @@ impl ClusterNode {
         Err(Failure::new(Reason::WrongCluster, text).with("cluster", own.unwrap_or_default()))
     }
 
+    /// Checks that this is the node that another node's call names, in the cluster that it names.
+    ///
+    /// # Errors
+    /// WRONG_NODE. It does not say which node this is, since the caller may be a stranger.
+    pub fn check_receiver(&self, node_id: &[u8], cluster_id: Option<&[u8]>) -> Result<(), Failure> {
+        let is_own = std::str::from_utf8(node_id).is_ok_and(|id| id.parse() == Ok(self.config.node_id));
+        if is_own && cluster_id.is_none_or(|cluster_id| self.check_cluster(cluster_id).is_ok()) {
+            return Ok(());
+        }
+        let meant = node_id.escape_ascii();
+        Err(Failure::new(
+            Reason::WrongNode,
+            format!("the address does not lead to node {meant} of the caller's cluster"),
+        ))
+    }
+
     pub(crate) fn member_of(&self) -> Result<&Membership, Failure> {
         self.membership.get().ok_or_else(|| {
             Failure::new(Reason::NotReady, "this node does not belong to a cluster yet")
@@ -176,11 +192,6 @@ impl ClusterNode {
         &self.evaluators
     }
 
-    /// Returns what opens this node's connections.
-    pub fn connector(&self) -> &Connector {
-        &self.config.machine.connector
-    }
-
     /// Returns the limits on requests.
     pub fn limits(&self) -> Limits {
         self.limits.get()
@@ -195,6 +206,11 @@ impl ClusterNode {
     pub(crate) fn members(&self) -> BTreeMap<u64, Node> {
         let latest = |node: Node| Node { address: self.replication.latest_address(&node), ..node };
         self.known_nodes().into_iter().map(|(id, known)| (id, latest(known.node))).collect()
+    }
+
+    /// Returns a node with its latest known address.
+    pub(crate) fn recipient(&self, node: &Node) -> Recipient {
+        Recipient { node_id: node.node_id, address: self.replication.latest_address(node).into() }
     }
 
     /// Whether this node's copy of the catalog lists the node with its present disk.

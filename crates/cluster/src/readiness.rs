@@ -15,8 +15,8 @@ use crate::planning::{FIRST_DATA_VOTERS_MAX, first_voters_max};
 const REPLICAS_BEGIN_WITHIN: Duration = Duration::from_secs(15);
 
 impl ClusterNode {
-    /// Returns `None` if the node is ready: it belongs to a cluster, and none of its replicas is lost or without a leader. Otherwise
-    /// returns the reason as readable text.
+    /// Returns `None` if the node is ready: it belongs to a cluster, none of its replicas is lost or without a leader, and it can call
+    /// the leaders. Otherwise returns the reason as readable text.
     pub fn not_ready(&self) -> Option<String> {
         let failed = || self.failed().map(|why| format!("{why}. Remove the cause, and restart the node"));
         if let Some(why) = self.replication.outdated().or_else(failed) {
@@ -53,6 +53,7 @@ impl ClusterNode {
             let is_laid_out =
                 self.membership.get().is_some_and(|cluster| layout.shards.len() > cluster.first_shard_count as usize);
             return lost
+                .or_else(|| self.cannot_call(&shards))
                 .or_else(|| match is_laid_out {
                     true => self.missing_voter(&layout, &shards),
                     false => self.still_filling(&shards, self.members().len()),
@@ -64,9 +65,28 @@ impl ClusterNode {
         if let Some((node_id, refusal)) = self.replication.refusals().into_iter().next() {
             return Some(format!("node {node_id} refuses this one: {refusal}"));
         }
-        let is_reached = |id: &u64| *id == self.config.node_id || self.replication.is_connected(*id);
+        let own_id = self.config.node_id;
+        let links = self.replication.connectivity();
+        let shut_out: Vec<u64> = links.broken.iter().filter(|(_, to)| *to == own_id).map(|(from, _)| *from).collect();
+        if !shut_out.is_empty() {
+            let without = describe(&leaderless, shards.len(), &[]);
+            return Some(format!("{without}: {} cannot connect to this one", named_nodes(&shut_out)));
+        }
+        let is_reached = |id: &u64| *id == own_id || self.replication.is_connected(*id);
         let unreached: Vec<u64> = self.members().into_keys().filter(|id| !is_reached(id)).collect();
         Some(describe(&leaderless, shards.len(), &unreached))
+    }
+
+    /// Returns why the node is not ready if it hears from leaders, but cannot send them requests. This only counts if it cannot call half
+    /// of the running nodes. Otherwise the fault is the leader's, and all its followers would leave their load balancer at once.
+    fn cannot_call(&self, shards: &BTreeMap<u32, Arc<Shard>>) -> Option<String> {
+        let others = self.replication.running_nodes();
+        let unreached: Vec<u64> = others.iter().copied().filter(|id| !self.replication.can_call(*id)).collect();
+        let is_led_there = |shard: &Arc<Shard>| {
+            shard.leader().borrow().leader.as_ref().is_some_and(|leader| unreached.contains(&leader.node_id))
+        };
+        (unreached.len() * 2 > others.len() && shards.values().any(is_led_there))
+            .then(|| format!("cannot connect to {}", named_nodes(&unreached)))
     }
 
     /// Whether a shard is short of a voter unless this node votes in it. A replica that moves here from another node does not count, so
@@ -136,6 +156,11 @@ fn describe(leaderless: &[u64], shards: usize, unreached: &[u64]) -> String {
         [one] => format!("{without}: node {one} is not reached"),
         some => format!("{without}: nodes {} are not reached", listed(some)),
     }
+}
+
+/// Formats node ids as "node 1" or "nodes 1 and 4".
+pub(crate) fn named_nodes(ids: &[u64]) -> String {
+    format!("node{} {}", if ids.len() == 1 { "" } else { "s" }, listed(ids))
 }
 
 /// Formats a list of ids as "1, 4 and 7".

@@ -13,7 +13,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::ReadConsistency;
 use cirrus_proto::{CALLER_METADATA, FORWARDED_METADATA, Failure, Reason, feature_level};
-use cirrus_replication::{Executed, LeaderView, Node, Shard, Submitted};
+use cirrus_replication::{Executed, LeaderView, Node, Recipient, Shard, Submitted};
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 
@@ -47,8 +47,8 @@ impl<T> Routed<T> {
 pub enum Route {
     /// This node's replica serves it.
     Here(Arc<Shard>),
-    /// The shard's leader serves it, at this address.
-    Leader(String),
+    /// The shard's leader serves it.
+    Leader(Recipient),
 }
 
 /// A command in its shard's mailbox.
@@ -70,17 +70,17 @@ impl Queued {
 /// Leaders reported by other nodes. They count while this node has no replica of the shard, or its replica has not learned of a later term,
 /// for example because its disk does not respond.
 #[derive(Default)]
-pub(crate) struct LeaderHints(parking_lot::Mutex<HashMap<u32, (u64, String)>>);
+pub(crate) struct LeaderHints(parking_lot::Mutex<HashMap<u32, (u64, Recipient)>>);
 
 impl LeaderHints {
-    fn of(&self, shard_id: u32, term: u64) -> Option<String> {
-        self.0.lock().get(&shard_id).filter(|(learned_in, _)| *learned_in == term).map(|(_, address)| address.clone())
+    fn of(&self, shard_id: u32, term: u64) -> Option<Recipient> {
+        self.0.lock().get(&shard_id).filter(|(learned_in, _)| *learned_in == term).map(|(_, leader)| leader.clone())
     }
 
-    /// Stores the address of a shard's leader, and the term that this node knows. `None` removes the stored address, which was wrong.
-    fn learn(&self, shard_id: u32, term: u64, address: Option<&String>) {
-        match address {
-            Some(address) => self.0.lock().insert(shard_id, (term, address.clone())),
+    /// Stores a shard's leader, and the term that this node knows. `None` removes the stored leader, which was wrong.
+    fn learn(&self, shard_id: u32, term: u64, leader: Option<Recipient>) {
+        match leader {
+            Some(leader) => self.0.lock().insert(shard_id, (term, leader)),
             None => self.0.lock().remove(&shard_id),
         };
     }
@@ -140,7 +140,7 @@ impl ClusterNode {
             let attempt = match self.route(shard_id, deadline, may_forward, Shard::leads).await? {
                 Route::Here(shard) => self.execute(&shard, command.clone(), deadline).await,
                 // Boxed, like all rare or slow branches, since every request's future is as large as its largest branch.
-                Route::Leader(address) => Box::pin(self.execute_at(address, shard_id, &command, deadline)).await,
+                Route::Leader(leader) => Box::pin(self.execute_at(leader, shard_id, &command, deadline)).await,
             };
             match attempt {
                 Ok(executed) => return Ok(executed),
@@ -173,18 +173,18 @@ impl ClusterNode {
 
     async fn execute_at(
         &self,
-        address: String,
+        leader: Recipient,
         shard_id: u32,
         command: &Command,
         deadline: Instant,
     ) -> Result<Routed<Executed>, Failure> {
         let kind = Some(execute_request::Kind::Command(command.clone()));
-        let response = self.forward(&address, ExecuteRequest { shard_id, kind }, deadline).await?;
+        let response = self.forward(&leader, ExecuteRequest { shard_id, kind }, deadline).await?;
         let Some(execute_response::Kind::Reply(reply)) = response.kind else {
-            return Err(Failure::internal(format!("{address} answered without a reply")));
+            return Err(Failure::internal(format!("{leader} answered without a reply")));
         };
         let executed = Executed { reply, applied_index: response.applied_index };
-        Ok(Routed { value: executed, leader_address: Some(address) })
+        Ok(Routed { value: executed, leader_address: Some(leader.address.to_string()) })
     }
 
     /// Runs a query on a replica that may serve reads with the requested consistency: on this node or, if `may_forward` is set, on another
@@ -208,7 +208,7 @@ impl ClusterNode {
                     let answer = self.evaluators.answer(&shard, query, deadline).await;
                     answer.map(|value| Routed { value, leader_address: None })
                 }
-                Route::Leader(address) => Box::pin(self.query_at(address, shard_id, query, deadline)).await,
+                Route::Leader(leader) => Box::pin(self.query_at(leader, shard_id, query, deadline)).await,
             };
             match attempt {
                 Ok(result) => return Ok(result),
@@ -222,22 +222,22 @@ impl ClusterNode {
 
     async fn query_at(
         &self,
-        address: String,
+        leader: Recipient,
         shard_id: u32,
         query: &Query,
         deadline: Instant,
     ) -> Result<Routed<QueryResult>, Failure> {
         let kind = Some(execute_request::Kind::Query(query.clone()));
-        let answer = self.forward(&address, ExecuteRequest { shard_id, kind }, deadline).await;
+        let answer = self.forward(&leader, ExecuteRequest { shard_id, kind }, deadline).await;
         let response = answer.map_err(|failure| match failure.reason {
             // A read changes nothing, so after a broken connection it can simply be retried.
             Reason::OutcomeUnknown => Failure { reason: Reason::NoLeader, ..failure },
             _ => failure,
         })?;
         let Some(execute_response::Kind::Result(value)) = response.kind else {
-            return Err(Failure::internal(format!("{address} answered without a result")));
+            return Err(Failure::internal(format!("{leader} answered without a result")));
         };
-        Ok(Routed { value, leader_address: Some(address) })
+        Ok(Routed { value, leader_address: Some(leader.address.to_string()) })
     }
 
     /// Finds the node that serves a request to a shard: this node if `is_here` accepts its replica, or else, if `may_forward` is set, the
@@ -259,8 +259,8 @@ impl ClusterNode {
             if !may_forward {
                 return Err(self.elsewhere(shard_id));
             }
-            if let Some(address) = self.leader_address(shard_id) {
-                return Ok(Route::Leader(address));
+            if let Some(leader) = self.remote_leader(shard_id) {
+                return Ok(Route::Leader(leader));
             }
             Box::pin(self.pause_before_retry(shard_id, self.elsewhere(shard_id), deadline, may_forward)).await?;
         }
@@ -268,7 +268,7 @@ impl ClusterNode {
 
     /// Wraps a caller's public request for another node of this cluster, marked so that it is not forwarded again.
     pub fn forwarded<T>(&self, caller: &Caller, message: T) -> tonic::Request<T> {
-        let mut request = self.forwarder.request(message);
+        let mut request = crate::forward::request(message);
         request.metadata_mut().insert(FORWARDED_METADATA, MetadataValue::from_static("1"));
         request
             .metadata_mut()
@@ -276,27 +276,27 @@ impl ClusterNode {
         request
     }
 
-    /// Sends a request to the shard's leader at `address`. Gives up if that node has been deposed and does not answer.
+    /// Sends a request to the shard's leader. Gives up if that node has been deposed and does not answer.
     async fn forward(
         &self,
-        address: &str,
+        leader: &Recipient,
         request: ExecuteRequest,
         deadline: Instant,
     ) -> Result<ExecuteResponse, Failure> {
         let shard_id = request.shard_id;
         tokio::select! {
-            answered = self.forwarder.execute(address, request, deadline) => answered,
-            () = self.deposed(shard_id, address) => Err(Failure::new(
+            answered = self.forwarder.execute(leader, request, deadline) => answered,
+            () = self.deposed(shard_id, leader.node_id) => Err(Failure::new(
                 Reason::OutcomeUnknown,
-                format!("the node at {address} no longer leads shard {shard_id} and does not answer"),
+                format!("{leader} no longer leads shard {shard_id} and does not answer"),
             )),
         }
     }
 
-    /// Returns after this node has learned of a leader other than the one at `address`, and [`DEPOSED_GRACE`] has passed.
-    async fn deposed(&self, shard_id: u32, address: &str) {
+    /// Returns after this node has learned of a leader other than this one, and [`DEPOSED_GRACE`] has passed.
+    async fn deposed(&self, shard_id: u32, node_id: u64) {
         let term = self.leader_of(shard_id).term;
-        let is_other = |node: Node| self.replication.latest_address(&node) != address;
+        let is_other = |node: Node| node.node_id != node_id;
         loop {
             tokio::time::sleep(DEPOSED_POLL).await;
             let view = self.leader_of(shard_id);
@@ -318,7 +318,7 @@ impl ClusterNode {
         // Both reasons mean that the request had no effect, so a retry is safe.
         let leaderless = matches!(failure.reason, Reason::NotLeader | Reason::NoLeader);
         if leaderless {
-            let leader = failure.metadata.get("leader").filter(|address| **address != self.config.address);
+            let leader = Recipient::leader_in(&failure).filter(|leader| leader.node_id != self.config.node_id);
             self.hints.learn(shard_id, self.leader_of(shard_id).term, leader);
         }
         if !leaderless || !may_forward || Instant::now() + LEADER_POLL >= deadline {
@@ -344,13 +344,16 @@ impl ClusterNode {
         self.leader_of(shard_id).redirect(shard_id, |node| self.replication.latest_address(node))
     }
 
-    /// Returns a shard's leader. A voter on this node knows it best, unless another node has reported a later term.
+    /// Returns a shard's leader. A voter on this node knows it best, unless another node has reported a later term, or the voter
+    /// does not hear from the leader because their link is broken.
     pub(crate) fn leader_of(&self, shard_id: u32) -> LeaderView {
         let shard = self.replication.shard(shard_id);
         let own = shard.as_ref().map(|shard| shard.leader().borrow().clone()).unwrap_or_default();
         let votes = own.is_here || shard.is_some_and(|shard| shard.is_established());
+        let is_unheard =
+            |term, node: &Node| own.leader.is_none() && term == own.term && self.replication.is_answering(node.node_id);
         match self.replication.reported_leader(shard_id) {
-            Some((term, node)) if term > own.term || !votes => {
+            Some((term, node)) if term > own.term || !votes || is_unheard(term, &node) => {
                 LeaderView { term, leader: Some(node), ..LeaderView::default() }
             }
             _ if votes => own,
@@ -358,14 +361,14 @@ impl ClusterNode {
         }
     }
 
-    /// Returns the address of the shard's leader, if that is another node.
-    fn leader_address(&self, shard_id: u32) -> Option<String> {
+    /// Returns the shard's leader, if that is another node.
+    fn remote_leader(&self, shard_id: u32) -> Option<Recipient> {
         let view = self.leader_of(shard_id);
-        if let Some(address) = self.hints.of(shard_id, view.term) {
-            return Some(address);
+        if let Some(leader) = self.hints.of(shard_id, view.term) {
+            return Some(leader);
         }
         match view.leader {
-            Some(node) => (!view.is_here).then(|| self.replication.latest_address(&node)),
+            Some(node) => (!view.is_here).then(|| self.recipient(&node)),
             None if self.replication.feature_level() >= feature_level::LAYOUT
                 || self.replication.shard(shard_id).is_some() =>
             {
@@ -376,11 +379,11 @@ impl ClusterNode {
         }
     }
 
-    fn any_other_node(&self) -> Option<String> {
+    fn any_other_node(&self) -> Option<Recipient> {
         let mut others = self.members();
         others.remove(&self.config.node_id);
         let nth = rand::random_range(0..others.len().max(1));
-        others.into_values().nth(nth).map(|node| node.address)
+        others.values().nth(nth).map(Recipient::from)
     }
 }
 

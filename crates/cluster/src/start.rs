@@ -117,7 +117,7 @@ impl ClusterNode {
         identity::store(&*disk, &config.data_dir, &identity)?;
         replication.raise_feature_level(identity.feature_level);
         evaluators.rights().use_clock(replication.clock());
-        let forwarder = Forwarder::new(config.machine.connector.clone(), config.node_id);
+        let forwarder = Forwarder::new(config.machine.connector.clone(), &replication);
         let node = Arc::new(ClusterNode {
             config,
             replication,

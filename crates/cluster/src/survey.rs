@@ -43,12 +43,12 @@ impl ClusterNode {
         last.insert((number, Arc::new(self.survey().await))).1.clone()
     }
 
-    /// Asks every node to which this one has a link.
+    /// Asks every node that this one can call.
     pub(crate) async fn survey(&self) -> Survey {
-        let linked = self.members().into_values().filter(|node| self.replication.is_connected(node.node_id));
+        let linked = self.members().into_values().filter(|node| self.replication.can_call(node.node_id));
         let asked = linked.map(|node| async move {
             // The survey shows that an answer is missing. The reason makes no difference to its users.
-            let answer = tokio::time::timeout(ANSWER_BOUND, self.forwarder.status(&node.address)).await.ok()?.ok()?;
+            let answer = tokio::time::timeout(ANSWER_BOUND, self.forwarder.status(&(&node).into())).await.ok()?.ok()?;
             (answer.answering_node_id == node.node_id).then_some((node.node_id, answer))
         });
         let others = join_all(asked).await.into_iter().flatten().collect();
@@ -106,6 +106,9 @@ impl Survey {
         let shard = |own: &ShardStatus| match self.led(own.shard_id) {
             Some(led) if own.role == "none" => ShardStatus { role: own.role.clone(), ..led.clone() },
             Some(led) => ShardStatus {
+                // This node's replica does not hear from a leader that cannot connect to it.
+                leader_node_id: led.leader_node_id,
+                term: led.term,
                 lag_entries: led.lag_entries.clone(),
                 lost_voters: led.lost_voters.clone(),
                 split_reason: led.split_reason.clone(),

@@ -78,6 +78,12 @@ pub const SHARD_COUNT_METADATA: &str = "shard_count";
 /// Metadata key of a node's own requests. Its value is the node's id.
 pub const NODE_METADATA: &str = "cirrus-node";
 
+/// Metadata key of a call between nodes. Its value is the id of the node for which the call is meant. Any other node refuses it.
+pub const RECEIVER_METADATA: &str = "cirrus-receiver";
+
+/// Metadata key of a call that its receiver should pass on, because the sender's own link is broken. Its value is the next node's id.
+pub const PASS_TO_METADATA: &str = "cirrus-pass-to";
+
 /// Metadata key of a request that a node forwards. Its value is the encoded `Caller`. It counts only if a member of the cluster sends it.
 pub const CALLER_METADATA: &str = "cirrus-caller-bin";
 

@@ -194,6 +194,8 @@ reasons! {
     DeadlineExceeded = "DEADLINE_EXCEEDED", DeadlineExceeded, Retry;
     /// The request names a cluster other than the one to which this node belongs.
     WrongCluster = "WRONG_CLUSTER", FailedPrecondition, RetryElsewhere;
+    /// A call between nodes has reached another node than the one that it names.
+    WrongNode = "WRONG_NODE", FailedPrecondition, RetryElsewhere;
     /// Another node with that id is running, the node belongs to another cluster, or its data was lost or replaced.
     NodeConflict = "NODE_CONFLICT", AlreadyExists, FixRequest;
     /// A change to the cluster's nodes, settings or feature level is not safe or not possible in the cluster's present state.

@@ -53,6 +53,7 @@ pub fn to_json(status: &StatusResponse) -> Value {
             "address": node.address,
             "http_address": node.http_address,
             "reachable": node.reachable,
+            "unreached_node_ids": node.unreached_node_ids,
             "refusal": node.refusal,
             "clock_ahead_ms": node.clock_ahead_ms,
             "disk_low": node.disk_low,

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::contacts::REPORT_AGE_MAX;
 use crate::node::Node;
 
 /// The shards that a node leads, with their terms.
@@ -15,10 +16,17 @@ type Terms = BTreeMap<u32, u64>;
 #[derive(Default)]
 pub(crate) struct Leaders {
     own: watch::Sender<Terms>,
-    /// The last report of each node whose link works.
-    reported: Mutex<BTreeMap<u64, (Node, Terms)>>,
+    /// The last report of each node whose link works, or whose report a third node has passed on.
+    reported: Mutex<BTreeMap<u64, Report>>,
     /// When another node last claimed to lead each shard.
     claimed: Mutex<BTreeMap<u32, Instant>>,
+}
+
+struct Report {
+    node: Node,
+    terms: Terms,
+    /// Set if the report was passed on. Otherwise it counts until its link ends.
+    expires: Option<Instant>,
 }
 
 impl Leaders {
@@ -35,9 +43,28 @@ impl Leaders {
     }
 
     pub(crate) fn note(&self, node: &Node, terms: Terms) {
+        self.store(Report { node: node.clone(), terms, expires: None });
+    }
+
+    /// Stores what a third node says about a node that this one does not reach.
+    pub(crate) fn note_passed_on(&self, node: &Node, terms: Terms) {
+        self.store(Report { node: node.clone(), terms, expires: Some(Instant::now() + REPORT_AGE_MAX) });
+    }
+
+    /// Returns the shards that a node has itself reported to lead.
+    pub(crate) fn led_by(&self, node_id: u64) -> Terms {
+        let reported = self.reported.lock();
+        reported
+            .get(&node_id)
+            .filter(|report| report.expires.is_none())
+            .map(|report| report.terms.clone())
+            .unwrap_or_default()
+    }
+
+    fn store(&self, report: Report) {
         let now = Instant::now();
-        self.claimed.lock().extend(terms.range(..=u32::from(SLOT_COUNT)).map(|(shard_id, _)| (*shard_id, now)));
-        self.reported.lock().insert(node.node_id, (node.clone(), terms));
+        self.claimed.lock().extend(report.terms.range(..=u32::from(SLOT_COUNT)).map(|(shard_id, _)| (*shard_id, now)));
+        self.reported.lock().insert(report.node.node_id, report);
     }
 
     pub(crate) fn expect(&self, shard_id: u32) {
@@ -49,13 +76,14 @@ impl Leaders {
     }
 
     pub(crate) fn forget(&self, node_id: u64) {
-        self.reported.lock().remove(&node_id);
+        self.reported.lock().retain(|id, report| *id != node_id || report.expires.is_some());
     }
 
     /// Returns the highest term in which another node claims to lead the shard, and that node.
     pub(crate) fn of(&self, shard_id: u32) -> Option<(u64, Node)> {
         let reported = self.reported.lock();
-        let claims = reported.values().filter_map(|(node, terms)| Some((*terms.get(&shard_id)?, node)));
+        let current = reported.values().filter(|report| report.expires.is_none_or(|expires| Instant::now() < expires));
+        let claims = current.filter_map(|report| Some((*report.terms.get(&shard_id)?, &report.node)));
         claims.max_by_key(|(term, _)| *term).map(|(term, node)| (term, node.clone()))
     }
 }

@@ -19,6 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::append_window::PeerWindow;
+use crate::contacts::Direction;
 use crate::node::Node;
 use crate::outbox::{Outbox, outbox};
 use crate::peers::Peers;
@@ -29,6 +30,9 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a peer may be silent before it counts as stopped or unreachable.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(4);
+
+/// Marks a ping that a node sends by itself on a link that it serves. No call has this number, so nobody takes the ping for an answer.
+pub(crate) const UNASKED_CALL_ID: u64 = u64::MAX;
 
 const RECONNECT_MIN: Duration = Duration::from_millis(20);
 const RECONNECT_MAX: Duration = Duration::from_millis(500);
@@ -335,6 +339,9 @@ where
     W: AsyncWrite + Unpin,
 {
     let (outbox, messages) = outbox();
+    let mut listener = shared.peers.listen_to(reached.node_id, Direction::Outgoing);
+    shared.peers.contacts().note_opened(reached.node_id);
+    listener.note_message(Instant::now());
     shared.set_connected(outbox.clone());
     let mut writing = pin!(wire::write_messages(writer, messages));
     let mut reader = MessageReader::new(reader);
@@ -347,12 +354,18 @@ where
             written = &mut writing => break written.err().map_or("closed".to_owned(), |error| error.to_string()),
             message = reader.next() => match message {
                 Ok(Some(message)) => {
-                    silent_at = Instant::now() + SILENCE_MAX;
+                    let now = Instant::now();
+                    silent_at = now + SILENCE_MAX;
+                    // A ping that answers nothing also arrives if this node's own messages are lost.
+                    if message.frames.iter().any(|frame| frame.call_id != UNASKED_CALL_ID) {
+                        listener.note_message(now);
+                    }
                     for frame in message.frames {
                         if let Some(Body::Ping(ping)) = &frame.body {
                             shared.peers.space().note_peer(reached.node_id, ping.disk_low);
                             shared.peers.note_disk(reached.node_id, ping);
                             shared.peers.leaders().note(reached, ping.leads.clone());
+                            listener.note_report(ping);
                         }
                         match frame.body {
                             Some(Body::Ping(ping)) if !shared.peers.is_still_current(reached, ping.last_record) => {
@@ -372,7 +385,7 @@ where
             },
             _ = pings.tick() => {
                 pinged = (pinged.0 + 1, Instant::now());
-                let body = Some(Body::Ping(shared.peers.ping()));
+                let body = Some(Body::Ping(shared.peers.ping_to(reached.node_id)));
                 outbox.try_send(pb::LinkFrame { call_id: pinged.0, body, ..Default::default() });
             }
             () = tokio::time::sleep_until(silent_at) => {

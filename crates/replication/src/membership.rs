@@ -23,6 +23,8 @@ use crate::types::{Completion, ProposalBytes, TypeConfig, WriteResult};
 
 /// Maximum number of entries by which the target of a leadership transfer may lag behind.
 const TRANSFER_LAG_MAX: u64 = 100;
+/// How often a leader that hands over looks at the other nodes' reports.
+const SUCCESSOR_POLL: Duration = Duration::from_millis(50);
 /// The id of a replica that is added to a shard later is this number plus the index of a log entry. The shard's first replicas have the ids
 /// 1, 2, 3 and so on.
 const LATER_REPLICAS_FROM: u64 = 1000;
@@ -244,13 +246,32 @@ impl Shard {
         let deadline = Instant::now() + bound;
         let mut leader = self.leader();
         let took_over = leader.wait_for(|view| view.leader.as_ref().is_some_and(|node| node.node_id == to));
-        match tokio::time::timeout_at(deadline, took_over).await {
-            Ok(Ok(_)) => Ok(()),
+        // A new leader that cannot connect to this node only shows in its answers to pings.
+        let is_reported = async {
+            while self.successor() != Some(to) {
+                tokio::time::sleep(SUCCESSOR_POLL).await;
+            }
+        };
+        let has_taken_over = async {
+            tokio::select! {
+                seen = took_over => seen.is_ok(),
+                () = is_reported => true,
+            }
+        };
+        match tokio::time::timeout_at(deadline, has_taken_over).await {
+            Ok(true) => Ok(()),
             _ => Err(Failure::new(
                 Reason::NoLeader,
                 format!("node {to} did not take over shard {} in {} ms", self.id(), bound.as_millis()),
             )),
         }
+    }
+
+    /// Returns the other node that says that it leads the shard, in this replica's term or a later one. If this replica still seems to
+    /// lead, the news has not reached it.
+    pub fn successor(&self) -> Option<u64> {
+        let (term, node) = self.links().peers().leaders().of(self.id())?;
+        (term >= self.term()).then_some(node.node_id)
     }
 
     /// Returns the voting replica on a node.

@@ -27,6 +27,7 @@ use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
 use crate::clock::NodeClock;
+use crate::contacts::Contacts;
 use crate::disk_health::DiskHealth;
 use crate::disk_space::DiskSpace;
 use crate::leaders::Leaders;
@@ -53,6 +54,7 @@ pub(crate) struct Peers {
     /// Why this node refused links, and when it last logged each reason.
     logged: Mutex<BTreeMap<String, Instant>>,
     leaders: Leaders,
+    contacts: Mutex<Contacts>,
     /// Reports the ids of nodes whose processes have ended.
     ended_processes: broadcast::Sender<u64>,
     feature_level: AtomicU32,
@@ -151,6 +153,7 @@ impl Peers {
         space: Arc<DiskSpace>,
     ) -> Self {
         Peers {
+            contacts: Mutex::new(Contacts::new(own.node_id)),
             own,
             cluster_id: OnceLock::new(),
             start_record,
@@ -211,12 +214,17 @@ impl Peers {
             clock_ms: self.clock.system_ms(),
             disk_low: self.space.is_low(),
             leads: self.leaders.own().borrow().clone(),
+            contacts: Vec::new(),
         }
     }
 
     /// Sets the cluster. Only the first call has an effect, since a node never changes its cluster.
     pub(crate) fn set_cluster(&self, cluster_id: &str) {
         let _ = self.cluster_id.set(cluster_id.to_owned());
+    }
+
+    pub(crate) fn cluster_id(&self) -> Option<&String> {
+        self.cluster_id.get()
     }
 
     pub(crate) fn greeting(&self) -> pb::Greeting {
@@ -478,5 +486,6 @@ impl Peers {
 }
 
 mod exclusion;
+mod hearing;
 #[cfg(test)]
 mod tests;

@@ -468,6 +468,7 @@ async fn stop_outdated(groups: Weak<Groups>, peers: Arc<Peers>) {
 mod begin;
 mod hand_over;
 mod install;
+mod reach;
 mod recover;
 mod remove;
 mod split;

@@ -11,15 +11,17 @@ use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::append_window::{APPENDS_IN_FLIGHT, entry_bytes};
+use crate::contacts::Direction;
 use crate::convert::{
     Malformed, append_from_pb, append_result_to_pb, checked_log_id, log_id_to_pb, required_vote, vote_to_pb,
 };
 use crate::groups::{Found, Groups};
 use crate::lease::Lease;
-use crate::link::{SILENCE_MAX, Target};
+use crate::link::{SILENCE_MAX, Target, UNASKED_CALL_ID};
 use crate::outbox::{Outbox, outbox};
 use crate::peers::{Caller, Peers};
 use crate::shard::Shard;
@@ -48,18 +50,18 @@ where
     let (outbox, answers) = outbox();
     let problem = tokio::select! {
         written = wire::write_messages(writer, answers) => written.err(),
-        () = report_leadership(&peers, outbox.clone()) => None,
+        () = report_leadership(&peers, peer.node.node_id, outbox.clone()) => None,
         read = read(&peers, groups, (&peer, certified_id), MessageReader::new(reader), outbox) => read.err(),
     };
     tracing::debug!(peer = %peer.node, problem = problem.map(tracing::field::display), "a link that was served ended");
 }
 
 /// Sends a ping whenever this node gains or loses a leadership, until the link breaks.
-async fn report_leadership(peers: &Peers, outbox: Outbox) {
+async fn report_leadership(peers: &Peers, to: u64, outbox: Outbox) {
     let mut own = peers.leaders().own();
     while own.changed().await.is_ok() {
-        // No ping of the peer has this number, so the peer does not take this one for an answer.
-        let frame = pb::LinkFrame { call_id: u64::MAX, body: Some(Body::Ping(peers.ping())), ..Default::default() };
+        let frame =
+            pb::LinkFrame { call_id: UNASKED_CALL_ID, body: Some(Body::Ping(peers.ping_to(to))), ..Default::default() };
         if outbox.send(frame).await.is_err() {
             return;
         }
@@ -94,8 +96,10 @@ async fn read<R: AsyncRead + Unpin>(
 ) -> io::Result<()> {
     // The open append streams, by the ids of their calls. Removing one from the map ends it.
     let mut appends: HashMap<u64, AppendStream> = HashMap::new();
+    let mut listener = peers.listen_to(peer.node.node_id, Direction::Incoming);
     // If no message arrives in time, the peer is gone, since a running peer sends pings.
     while let Some(message) = tokio::time::timeout(SILENCE_MAX, incoming.next()).await?? {
+        listener.note_message(Instant::now());
         for frame in message.frames {
             let target = Target { shard_id: frame.shard_id, replica_id: frame.replica_id };
             let asked = Exchange { target, call_id: frame.call_id, outbox: outbox.clone() };
@@ -107,11 +111,12 @@ async fn read<R: AsyncRead + Unpin>(
             match frame.body {
                 Some(Body::Append(request)) => asked.append(peers, &groups, request, &mut appends).await,
                 Some(Body::AppendEnd(_)) => drop(appends.remove(&frame.call_id)),
-                Some(Body::Ping(_)) => {
+                Some(Body::Ping(ping)) => {
                     if !peers.is_still_admitted(peer) {
                         return Err(io::Error::other("the node has started anew"));
                     }
-                    asked.answer(Body::Ping(peers.ping())).await;
+                    listener.note_report(&ping);
+                    asked.answer(Body::Ping(peers.ping_to(peer.node.node_id))).await;
                 }
                 Some(Body::ConfirmLeader(claimed)) => {
                     let confirmed = groups.confirmed(&claimed);

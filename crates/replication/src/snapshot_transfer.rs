@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use cirrus_machine::{Disk, DiskFile, Entry, Kind, OpenMode, threads};
-use cirrus_proto::CLUSTER_METADATA;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::node_client::NodeClient;
 use cirrus_proto::internal::v1::snapshot_chunk::Part;
+use cirrus_proto::{CLUSTER_METADATA, RECEIVER_METADATA};
 use cirrus_storage::create_directory;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -62,6 +62,7 @@ pub(crate) async fn send(
     let mut request = tonic::Request::new(ReceiverStream::new(receiver));
     let cluster_id = links.peers().greeting().cluster_id.parse().map_err(text)?;
     request.metadata_mut().insert(CLUSTER_METADATA, cluster_id);
+    request.metadata_mut().insert(RECEIVER_METADATA, node.node_id.into());
     let sent = Arc::new(AtomicU64::new(0));
     let outlet = Outlet { sender, sent: sent.clone(), budget: links.budget().clone() };
     let reading = async {

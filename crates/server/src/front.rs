@@ -19,7 +19,6 @@ use crate::http;
 use crate::incoming::Incoming;
 use crate::key_value::KeyValueService;
 use crate::logs::Logs;
-use crate::peers::Peers;
 use crate::pipeline::Pipelines;
 use crate::procedures::ProceduresService;
 use crate::scan::Scans;
@@ -60,10 +59,8 @@ impl Front {
             },
             requests: Admission::new("requests", limits.requests_in_flight),
         });
-        let connector = node.connector();
         let scans = Scans::new(Arc::clone(&edge), limits.scan_streams);
-        let pipelines =
-            Pipelines::new(Arc::clone(&edge), limits, Peers::new(connector.clone()), stop.streams.subscribe());
+        let pipelines = Pipelines::new(Arc::clone(&edge), limits, stop.streams.subscribe());
         let sql = SqlService::new(Arc::clone(&edge), &config.sql);
         let mut under_way = vec![edge.requests.clone(), scans.admission().clone(), pipelines.admission().clone()];
         under_way.extend(sql.admissions());

@@ -19,13 +19,14 @@ use cirrus_proto::v1::key_value_server::{KeyValueServer, SERVICE_NAME as KEY_VAL
 use cirrus_proto::v1::procedures_server::ProceduresServer;
 use cirrus_proto::v1::security_server::SecurityServer;
 use cirrus_proto::v1::sql_server::SqlServer;
-use cirrus_proto::{CLUSTER_METADATA, Failure};
+use cirrus_proto::{CLUSTER_METADATA, Failure, PASS_TO_METADATA, RECEIVER_METADATA};
+use cirrus_replication::NodeChannel;
 use futures::future::{BoxFuture, Either};
 use http_body_util::BodyExt as _;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
-use tonic::transport::{Channel, Server};
+use tonic::transport::Server;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 use tower_service::Service;
@@ -40,10 +41,11 @@ use crate::history::HistoryService;
 use crate::incoming::Incoming;
 use crate::key_value::KeyValueService;
 use crate::node::NodeService;
-use crate::places::Origin;
+use crate::places::{Origin, Place};
 use crate::procedures::ProceduresService;
 use crate::security::{AccessService, Gate, Passage, SecurityService};
 use crate::sql::SqlService;
+use crate::transit::Transit;
 use crate::whole_messages::WholeMessages;
 
 /// Maximum size of a message to the public services. It is far above the limits on keys and values. A value that is too large therefore
@@ -88,6 +90,7 @@ pub(crate) struct Services {
     gate: Arc<Gate>,
     open_streams: Arc<Admission>,
     incoming: Arc<Incoming>,
+    transit: Arc<Transit>,
     key_value: KeyValueServer<KeyValueService>,
     others: Routes,
 }
@@ -127,6 +130,17 @@ impl Service<http::Request<Body>> for Services {
             origin.clone()
         });
         let place = origin.as_ref().map(|origin| &*origin.place);
+        match self.next_node(place, &request) {
+            Ok(None) => {}
+            Ok(Some(to)) => {
+                let transit = Arc::clone(&self.transit);
+                let passed_on = async move {
+                    Ok(transit.pass_on(&to, request).await.unwrap_or_else(|failure| Status::from(failure).into_http()))
+                };
+                return Answering { answer: Either::Left(Box::pin(passed_on)), origin };
+            }
+            Err(failure) => return Answering { answer: refusal(failure), origin },
+        }
         let passed = self.gate.try_pass(place, request.headers(), request.uri().path());
         let answer = match passed {
             Ok(Passage::Open(caller)) => self.dispatch(caller, request),
@@ -151,6 +165,22 @@ fn refusal(failure: Failure) -> Pending {
 }
 
 impl Services {
+    /// Checks that a call from another node is meant for this one, and returns the node to which it should be passed on, if any. This comes
+    /// before the gate, whose refusal would not tell the sender to drop its connection.
+    fn next_node(
+        &self,
+        place: Option<&Place>,
+        request: &http::Request<Body>,
+    ) -> Result<Option<http::HeaderValue>, Failure> {
+        let headers = request.headers();
+        let Some(receiver) = headers.get(RECEIVER_METADATA) else { return Ok(None) };
+        self.node
+            .check_receiver(receiver.as_bytes(), headers.get(CLUSTER_METADATA).map(http::HeaderValue::as_bytes))?;
+        let Some(to) = headers.get(PASS_TO_METADATA) else { return Ok(None) };
+        self.gate.check_member(place, headers, request.uri().path())?;
+        Ok(Some(to.clone()))
+    }
+
     /// Passes a request that the gate has let in to its service.
     fn dispatch(&mut self, caller: Caller, mut request: http::Request<Body>) -> Pending {
         if let Some(meant) = request.headers().get(CLUSTER_METADATA)
@@ -219,6 +249,7 @@ pub(crate) fn services(
         gate: Arc::clone(&edge.gate),
         open_streams: Arc::new(Admission::new("health watches and reflection streams", OPEN_STREAMS_MAX)),
         incoming,
+        transit: Transit::new(edge.node.replication()),
         key_value,
         others: others.prepare(),
     })
@@ -231,6 +262,6 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
 }
 
 /// Creates a client for another node's `KeyValue` service, with the same limit on the size of messages.
-pub(crate) fn key_value_client(channel: Channel) -> KeyValueClient<Channel> {
+pub(crate) fn key_value_client(channel: NodeChannel) -> KeyValueClient<NodeChannel> {
     KeyValueClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }

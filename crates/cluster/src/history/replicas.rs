@@ -17,7 +17,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason, feature_level};
-use cirrus_replication::Shard;
+use cirrus_replication::{Recipient, Shard};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -147,23 +147,23 @@ impl ClusterNode {
         LogCursor { slots: position.slots.or_else(first), ..position }
     }
 
-    /// Asks the node at an address, which may be this one.
+    /// Asks a node, which may be this one.
     pub(crate) async fn ask_node(
         &self,
-        address: &str,
+        node: &Recipient,
         shard_id: u32,
         kind: Kind,
         deadline: Instant,
     ) -> Result<HistoryAnswer, Failure> {
         let request = HistoryRequest { kind: Some(kind) };
-        if address == self.config.address {
+        if node.node_id == self.config.node_id {
             return Box::pin(self.answer_history(shard_id, request, deadline)).await;
         }
         let request = ExecuteRequest { shard_id, kind: Some(execute_request::Kind::History(request)) };
-        match self.forwarder.execute(address, request, deadline).await {
+        match self.forwarder.execute(node, request, deadline).await {
             Ok(response) => match response.kind {
                 Some(execute_response::Kind::History(answer)) => Ok(answer),
-                _ => Err(Failure::internal(format!("{address} answered with something else"))),
+                _ => Err(Failure::internal(format!("{node} answered with something else"))),
             },
             // All these requests may be repeated.
             Err(failure) if failure.reason == Reason::OutcomeUnknown => {
@@ -177,11 +177,11 @@ impl ClusterNode {
     pub(crate) async fn ask_leader(&self, shard_id: u32, kind: Kind) -> Result<HistoryAnswer, Failure> {
         let deadline = Instant::now() + REQUEST_BOUND;
         loop {
-            let address = match self.route(shard_id, deadline, true, Shard::leads).await? {
-                Route::Here(_) => self.config.address.clone(),
-                Route::Leader(address) => address,
+            let leader = match self.route(shard_id, deadline, true, Shard::leads).await? {
+                Route::Here(_) => self.replication.node().into(),
+                Route::Leader(leader) => leader,
             };
-            match self.ask_node(&address, shard_id, kind.clone(), deadline).await {
+            match self.ask_node(&leader, shard_id, kind.clone(), deadline).await {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => self.pause_before_retry(shard_id, failure, deadline, true).await?,
             }
@@ -190,11 +190,11 @@ impl ClusterNode {
 
     /// Asks this node's replica, the leader and the other voters in turn, until one can answer.
     pub(crate) async fn ask_replicas(&self, shard_id: u32, kind: Kind) -> Result<HistoryAnswer, Failure> {
-        let ask = |address: String| {
+        let ask = |node: Recipient| {
             let kind = kind.clone();
-            async move { self.ask_node(&address, shard_id, kind, Instant::now() + REQUEST_BOUND / 2).await }
+            async move { self.ask_node(&node, shard_id, kind, Instant::now() + REQUEST_BOUND / 2).await }
         };
-        let mut failure = match ask(self.config.address.clone()).await {
+        let mut failure = match ask(self.replication.node().into()).await {
             Ok(answer) => return Ok(answer),
             Err(failure) => failure,
         };
@@ -202,11 +202,11 @@ impl ClusterNode {
         let voters = self.layout().shards.get(&shard_id).map(|shard| shard.voters.clone()).unwrap_or_default();
         let mut asked = HashSet::from([self.config.node_id]);
         for node_id in leader.iter().map(|node| node.node_id).chain(voters).collect::<Vec<_>>() {
-            let is_next = asked.insert(node_id) && self.replication.is_connected(node_id);
+            let is_next = asked.insert(node_id) && self.replication.can_call(node_id);
             let known =
                 || leader.clone().filter(|node| node.node_id == node_id).or_else(|| self.members().remove(&node_id));
             let Some(node) = is_next.then(known).flatten() else { continue };
-            match ask(self.replication.latest_address(&node)).await {
+            match ask(self.recipient(&node)).await {
                 Ok(answer) => return Ok(answer),
                 Err(next) if failure.reason != Reason::HistoryPurged => failure = next,
                 Err(_) => {}

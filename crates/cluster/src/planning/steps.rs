@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_proto::internal::v1::SplitShard;
-use cirrus_replication::{Node, ShardReport};
+use cirrus_replication::{Connectivity, Node, ShardReport};
 
 use super::{default_leader, first_voters_max};
 
@@ -34,6 +34,8 @@ pub(crate) enum Step {
     /// Updates a node's address in the shard's membership.
     UpdateNode(u64),
     HandOver(u64),
+    /// Hands over at once, to a voter with fewer broken links than this node.
+    Resign(u64),
     /// Makes the split that the layout announces.
     Split(SplitShard),
 }
@@ -45,10 +47,14 @@ pub(crate) struct Surroundings {
     pub(crate) members: BTreeMap<u64, Node>,
     /// The nodes with a working link, and this one.
     pub(crate) reached: BTreeSet<u64>,
-    /// Those of them that have been reached for some seconds. A node that has just returned is still busy catching up.
+    /// Those of them that have been reached for some seconds. A node that has just returned is still busy catching up. Nodes
+    /// that do not connect to this one, or have just failed to take over, are left out.
     pub(crate) settled: BTreeSet<u64>,
     /// The nodes that should not lead, because of their disks or because they are leaving.
     pub(crate) unfit: BTreeSet<u64>,
+    pub(crate) links: Connectivity,
+    /// The nodes that have just failed to take over in a [`Step::Resign`].
+    pub(crate) paused_aside: BTreeSet<u64>,
 }
 
 /// The nodes that should vote in a shard, and the one that should lead it.
@@ -78,6 +84,9 @@ impl Goal {
 pub(crate) fn next_step(shard_id: u32, report: &ShardReport, goal: &Goal, around: &Surroundings) -> Option<Step> {
     if report.is_changing {
         return Some(Step::CompleteChange);
+    }
+    if let Some(id) = better_connected(shard_id, report, goal, around) {
+        return Some(Step::Resign(id));
     }
     let should_hold = |id: &u64| shard_id == CATALOG_SHARD || goal.voters.contains(id);
     if let Some(id) = around.members.keys().find(|id| should_hold(id) && !report.nodes.contains_key(id)) {
@@ -138,18 +147,54 @@ fn change_of_voters(report: &ShardReport, goal: &Goal, around: &Surroundings) ->
         .map(|voter| Step::Demote { voter, successor: None })
 }
 
-fn better_leader(shard_id: u32, report: &ShardReport, goal: &Goal, around: &Surroundings) -> Option<u64> {
-    let is_ready = |id: &u64| {
-        let keeps_up = report.matched.contains_key(id) && report.lag(*id) <= HAND_OVER_LAG_MAX;
-        *id != around.own_id && around.settled.contains(id) && keeps_up
+/// Rates a leader that is cut off from these nodes. Less is better. The shard's replicas count first, since they fall behind, whereas other
+/// nodes only need a detour for their requests.
+fn handicap(report: &ShardReport, cut_off: &BTreeSet<u64>) -> (usize, usize) {
+    (cut_off.iter().filter(|id| report.nodes.contains_key(*id)).count(), cut_off.len())
+}
+
+/// Returns the other voters that stay, and have caught up.
+fn possible_leaders(report: &ShardReport, goal: &Goal, around: &Surroundings) -> BTreeSet<u64> {
+    let keeps_up = |id: &u64| report.matched.contains_key(id) && report.lag(*id) <= HAND_OVER_LAG_MAX;
+    report.voters.intersection(&goal.voters).copied().filter(|id| *id != around.own_id && keeps_up(id)).collect()
+}
+
+/// Chooses one of the nodes with the least handicap.
+fn best_of(shard_id: u32, nodes: &BTreeSet<u64>, handicap: impl Fn(u64) -> (usize, usize)) -> Option<u64> {
+    let least = nodes.iter().map(|id| handicap(*id)).min()?;
+    default_leader(shard_id, &nodes.iter().copied().filter(|id| handicap(*id) == least).collect())
+}
+
+/// Returns a voter that is known to have fewer broken links than this node, and can win an election.
+fn better_connected(shard_id: u32, report: &ShardReport, goal: &Goal, around: &Surroundings) -> Option<u64> {
+    let own = Some(around.links.cut_off_from(around.own_id)).filter(|cut_off| !cut_off.is_empty())?;
+    let is_better = |id: &u64| {
+        let cut_off = around.links.possibly_cut_off_from(*id);
+        let electors =
+            report.voters.iter().filter(|voter| around.reached.contains(*voter) && !cut_off.contains(*voter));
+        handicap(report, &cut_off) < handicap(report, &own)
+            && electors.count() * 2 > report.voters.len() + report.lost_voters.len()
     };
-    let ready: BTreeSet<u64> = report.voters.intersection(&goal.voters).copied().filter(is_ready).collect();
+    let may_lead =
+        |id: &u64| around.reached.contains(id) && !around.unfit.contains(id) && !around.paused_aside.contains(id);
+    let better = possible_leaders(report, goal, around).into_iter().filter(may_lead).filter(is_better).collect();
+    best_of(shard_id, &better, |id| handicap(report, &around.links.possibly_cut_off_from(id)))
+}
+
+fn better_leader(shard_id: u32, report: &ShardReport, goal: &Goal, around: &Surroundings) -> Option<u64> {
+    let (own_id, links) = (around.own_id, &around.links);
+    let ready = &possible_leaders(report, goal, around) & &around.settled;
     let fit = &ready - &around.unfit;
-    match goal.leader.filter(|id| fit.contains(id)) {
+    let now = |id| handicap(report, &links.cut_off_from(id));
+    let recently = |id| handicap(report, &links.recently_cut_off_from(id));
+    let is_no_worse = |id: u64| {
+        now(id) <= now(own_id) && recently(id) <= recently(own_id) && !links.recently_cut_off_from(id).contains(&own_id)
+    };
+    match goal.leader.filter(|id| fit.contains(id) && is_no_worse(*id)) {
         Some(preferred) => Some(preferred),
         // The move cannot end while this node leads, so even an unfit voter will do.
-        None if !goal.voters.contains(&around.own_id) => default_leader(shard_id, &fit).or(ready.first().copied()),
-        None if around.unfit.contains(&around.own_id) => default_leader(shard_id, &fit),
+        None if !goal.voters.contains(&own_id) => best_of(shard_id, &fit, now).or(ready.first().copied()),
+        None if around.unfit.contains(&own_id) => best_of(shard_id, &fit, now),
         None => None,
     }
 }
@@ -175,7 +220,7 @@ mod tests {
     fn without(down: &[u64]) -> Surroundings {
         let reached: BTreeSet<u64> = (1..=5).filter(|id| !down.contains(id)).collect();
         let members = (1..=5).map(|id| (id, Node::default())).collect();
-        Surroundings { own_id: 1, members, settled: reached.clone(), reached, unfit: BTreeSet::new() }
+        Surroundings { own_id: 1, members, settled: reached.clone(), reached, ..Surroundings::default() }
     }
 
     /// The first of the voters should lead.
@@ -227,6 +272,20 @@ mod tests {
         };
         assert_eq!(step(&[1, 3]), Some(Step::HandOver(2)));
         assert_eq!(step(&[1, 2, 3]), None);
+    }
+
+    #[test]
+    fn leadership_goes_to_the_voter_with_the_fewest_broken_links_and_stays_there() {
+        let step = |voters: &[u64], broken: &[(u64, u64)], mended: &[(u64, u64)]| {
+            let (broken, mended) = (broken.iter().copied().collect(), mended.iter().copied().collect());
+            let around = Surroundings { links: Connectivity { broken, mended, ..Default::default() }, ..without(&[]) };
+            next_step(3, &report(&[1, 2, 3], &[]), &goal(voters), &around)
+        };
+        assert_eq!(step(&[1, 2, 3], &[(1, 2)], &[]), Some(Step::Resign(3)));
+        assert_eq!(step(&[1, 2, 3], &[(1, 2), (3, 4), (3, 5)], &[]), Some(Step::Resign(3)), "replicas count first");
+        assert_eq!(step(&[2, 1, 3], &[(2, 1), (2, 3)], &[]), None, "the preferred leader cannot connect");
+        assert_eq!(step(&[2, 1, 3], &[], &[(2, 3)]), None, "its link may break again");
+        assert_eq!(step(&[2, 1, 3], &[(1, 3), (2, 3)], &[]), Some(Step::HandOver(2)), "node 3 is at fault");
     }
 
     #[test]

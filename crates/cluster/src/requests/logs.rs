@@ -70,7 +70,7 @@ impl ClusterNode {
             return self.follow_local_logs(request);
         }
         match self.members().get(&node_id) {
-            Some(node) => self.forwarder.follow_local_logs(&node.address, request.clone()).await,
+            Some(node) => self.forwarder.follow_local_logs(node.into(), request.clone()).await,
             None => Err(Failure::internal(format!("node {node_id} is no longer in the cluster"))),
         }
     }

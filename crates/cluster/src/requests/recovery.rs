@@ -81,7 +81,9 @@ impl ClusterNode {
             let silent = if lost_node_ids.is_empty() { "none".to_owned() } else { listed(&lost_node_ids) };
             return Err(refused(format!("the lost nodes must be exactly those that do not answer: {silent}")));
         }
-        if let Some(node_id) = named.iter().find(|id| self.replication.is_connected(**id)) {
+        let links = self.replication.connectivity();
+        let runs = |id: u64| self.replication.can_call(id) || !links.cut_off_from(id).is_empty();
+        if let Some(node_id) = named.iter().find(|id| runs(**id)) {
             return Err(refused(format!("node {node_id} is running")));
         }
         let gone: Vec<u32> = broken.iter().filter(|shard| shard.best.is_none()).map(|shard| shard.shard_id).collect();
@@ -125,9 +127,8 @@ impl ClusterNode {
     /// Asks all nodes at once.
     pub(crate) async fn ask_all(&self, kind: Kind, deadline: Instant) -> Vec<(u64, Result<HistoryAnswer, Failure>)> {
         let ask = |(node_id, node): (u64, cirrus_replication::Node)| {
-            let (kind, address) =
-                (kind.clone(), if node_id == self.config.node_id { self.config.address.clone() } else { node.address });
-            async move { (node_id, self.ask_node(&address, CATALOG_SHARD, kind, deadline).await) }
+            let kind = kind.clone();
+            async move { (node_id, self.ask_node(&(&node).into(), CATALOG_SHARD, kind, deadline).await) }
         };
         futures::future::join_all(self.members().into_iter().map(ask).collect::<Vec<_>>()).await
     }
@@ -190,7 +191,7 @@ impl ClusterNode {
             let found = best.as_ref().and_then(|(node_id, _, members)| Some((nodes.get(node_id)?, members)));
             let (node, members) =
                 found.ok_or_else(|| refused(format!("no replica of shard {shard_id} has survived")))?;
-            self.ask_node(&node.address, *shard_id, Kind::ForceMembers(members.clone()), deadline).await?;
+            self.ask_node(&node.into(), *shard_id, Kind::ForceMembers(members.clone()), deadline).await?;
         }
         Ok(())
     }

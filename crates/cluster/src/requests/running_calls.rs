@@ -27,7 +27,7 @@ impl ClusterNode {
                 return (id, Some(self.local_running_calls()));
             }
             let kind = Some(execute_request::Kind::ListRunningCalls(ListRunningCallsRequest {}));
-            match self.forwarder.execute(&node.address, ExecuteRequest { shard_id: 0, kind }, deadline).await {
+            match self.forwarder.execute(&(&node).into(), ExecuteRequest { shard_id: 0, kind }, deadline).await {
                 Ok(answer) => match answer.kind {
                     Some(execute_response::Kind::ListRunningCalls(response)) => (id, Some(response)),
                     _ => (id, None),
@@ -73,7 +73,7 @@ impl ClusterNode {
             return Err(Failure::invalid_field("call_id", format!("there is no node {}", id.node_id())));
         };
         let kind = Some(execute_request::Kind::KillCall(request));
-        let answer = self.forwarder.execute(&node.address, ExecuteRequest { shard_id: 0, kind }, deadline).await?;
+        let answer = self.forwarder.execute(&node.into(), ExecuteRequest { shard_id: 0, kind }, deadline).await?;
         match answer.kind {
             Some(execute_response::Kind::KillCall(response)) => Ok(response),
             other => Err(Failure::internal(format!("{} answered a kill with {other:?}", node.address))),

@@ -30,7 +30,7 @@ impl ClusterNode {
         let low_on_space = self.replication.low_on_space();
         let disks = self.replication.disks();
         let clocks = self.replication.clock().peers_ahead_ms();
-        let layout = self.layout();
+        let (layout, links) = (self.layout(), self.replication.connectivity());
         let nodes = self
             .members()
             .into_iter()
@@ -39,6 +39,7 @@ impl ClusterNode {
                 address: node.address,
                 http_address: node.http_address,
                 reachable: node_id == own_id || self.replication.is_connected(node_id),
+                unreached_node_ids: links.unreached_by(node_id),
                 refusal: refusals.get(&node_id).cloned().unwrap_or_default(),
                 disk_low: low_on_space.contains(&node_id),
                 disk_wait_ms: disks.get(&node_id).map_or(0, |disk| disk.wait.as_millis() as u64),

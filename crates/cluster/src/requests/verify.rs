@@ -12,6 +12,7 @@ use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_proto::internal::v1::{DescribeReplicaResponse, HashReplicaRequest, HashReplicaResponse};
 use cirrus_proto::v1::{NodeState, ShardStatus, VerifiedReplica, VerifyOutcome, VerifyResponse};
 use cirrus_proto::{Failure, Reason};
+use cirrus_replication::Recipient;
 use futures::future::join_all;
 
 use crate::node::ClusterNode;
@@ -120,7 +121,7 @@ impl ClusterNode {
             if node_id == self.config.node_id {
                 return self.hash_replica(request).await;
             }
-            self.forwarder.hash_replica(&self.address_of(node_id)?, request).await
+            self.forwarder.hash_replica(&self.member(node_id)?, request).await
         };
         tokio::time::timeout(HASH_BOUND, hashed).await.unwrap_or_else(|_| {
             let text = format!("it took longer than {} s; allow more bytes a second", HASH_BOUND.as_secs());
@@ -128,25 +129,25 @@ impl ClusterNode {
         })
     }
 
-    fn address_of(&self, node_id: u64) -> Result<String, Failure> {
+    fn member(&self, node_id: u64) -> Result<Recipient, Failure> {
         let node = self.members().remove(&node_id);
-        node.map(|node| node.address)
+        node.as_ref()
+            .map(Recipient::from)
             .ok_or_else(|| Failure::internal(format!("node {node_id} is not in this node's catalog")))
     }
 
     /// Returns the status of a replica on another node.
     pub(crate) async fn remote_replica(
         &self,
-        node_id: u64,
-        address: &str,
+        node: &Recipient,
         shard_id: u32,
     ) -> Result<DescribeReplicaResponse, Failure> {
+        let node_id = node.node_id;
         let unreached = |problem: &str| Failure::new(Reason::NoLeader, format!("node {node_id} {problem}"));
-        if !self.replication.is_connected(node_id) {
+        if !self.replication.can_call(node_id) {
             return Err(unreached("is not reached"));
         }
-        let describing = self.forwarder.describe_replica(address, shard_id, DESCRIBE_BOUND);
-        // The request's own deadline does not cover the time that it takes to connect.
+        let describing = self.forwarder.describe_replica(node, shard_id);
         match tokio::time::timeout(DESCRIBE_BOUND, describing).await {
             Ok(described) => described,
             Err(_) => Err(unreached("does not answer")),
@@ -160,7 +161,7 @@ impl ClusterNode {
             let described = match known_silent.get(&node_id) {
                 Some(failure) => Err(failure.clone()),
                 None if node_id == self.config.node_id => Ok(self.local_replica(shard_id)),
-                None => self.remote_replica(node_id, &node.address, shard_id).await,
+                None => self.remote_replica(&(&node).into(), shard_id).await,
             };
             (node_id, described.map(|described| described.replica))
         });

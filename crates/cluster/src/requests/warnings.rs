@@ -9,7 +9,7 @@ use cirrus_proto::settings::{self, REPLACE_AFTER_SECONDS, REPLICATION_FACTOR};
 use cirrus_proto::v1::{NodeState, NodeStatus, ShardStatus, StatusResponse};
 
 use crate::planning::named_shards;
-use crate::readiness::listed;
+use crate::readiness::{listed, named_nodes};
 use crate::survey::has_hung_disk;
 
 /// A node whose system clock differs by more than this from the median of all nodes' clocks uses a corrected time.
@@ -19,7 +19,7 @@ const LAG_ENTRIES_MAX: u64 = 10_000;
 const DISK_FULL_IN_SECONDS_MIN: u64 = 24 * 60 * 60;
 
 pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
-    let mut warnings = of_shards(status, layout);
+    let mut warnings = [of_links(status), of_shards(status, layout)].concat();
     for node in &status.nodes {
         warnings.extend(
             [of_presence(node, status, layout), of_disk(node), of_clock(node, status), of_flags(node, status)]
@@ -71,16 +71,50 @@ pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<St
     warnings
 }
 
+fn of_links(status: &StatusResponse) -> Vec<String> {
+    const REMEDY: &str = "check the firewalls, routes and names between them, and do not stop a node until then";
+    let mut warnings = Vec::new();
+    for node in &status.nodes {
+        let id = node.node_id;
+        let is_mutual = |other: &u64| status.node(*other).is_some_and(|other| other.unreached_node_ids.contains(&id));
+        let (mutual, one_way): (Vec<u64>, Vec<u64>) = node.unreached_node_ids.iter().copied().partition(is_mutual);
+        for other in mutual.into_iter().filter(|other| id < *other) {
+            warnings.push(format!("the link between nodes {id} and {other} is broken, although both run: {REMEDY}"));
+        }
+        if !one_way.is_empty() {
+            warnings.push(format!("node {id} cannot connect to {}: {REMEDY}", named_nodes(&one_way)));
+        }
+    }
+    warnings
+}
+
+/// Whether a node has a broken link. Only a node that runs can have one.
+fn has_broken_link(node: &NodeStatus, status: &StatusResponse) -> bool {
+    let is_unreached = status.nodes.iter().any(|other| other.unreached_node_ids.contains(&node.node_id));
+    is_unreached || !node.unreached_node_ids.is_empty()
+}
+
 fn of_shards(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
     let those = |is_one: &dyn Fn(&ShardStatus) -> bool| {
         let ids: Vec<u32> = status.shards.iter().filter(|shard| is_one(shard)).map(|shard| shard.shard_id).collect();
         (!ids.is_empty()).then(|| named_shards(&ids))
     };
     let mut warnings = Vec::new();
-    if let Some(shards) = those(&|shard| shard.leader_node_id == 0) {
+    // A recovery gives up data, and is no remedy for a majority that runs behind a broken link.
+    let is_cut_up = |shard: &ShardStatus| {
+        let voters = || shard.voters.iter().filter_map(|id| status.node(*id));
+        let running = voters().filter(|node| node.reachable || node.details.is_some() || has_broken_link(node, status));
+        voters().any(|node| has_broken_link(node, status))
+            && running.count() * 2 > shard.voters.len() + shard.lost_voters.len()
+    };
+    if let Some(shards) = those(&|shard| shard.leader_node_id == 0 && is_cut_up(shard)) {
+        warnings.push(format!("no leader is known for {shards}, so requests fail: repair the broken links"));
+    }
+    if let Some(shards) = those(&|shard| shard.leader_node_id == 0 && !is_cut_up(shard)) {
         warnings.push(format!("there is no leader for {shards}, so requests fail: if nodes are down, start them. If they are lost: `cirrus recover`"));
     }
-    let is_up = |id: &u64| status.node(*id).is_some_and(|node| node.reachable && !node.disk_failed);
+    let is_up =
+        |id: &u64| status.node(*id).is_some_and(|node| (node.reachable || node.details.is_some()) && !node.disk_failed);
     let is_weakened = |shard: &ShardStatus| !shard.lost_voters.is_empty() || !shard.voters.iter().all(is_up);
     if let Some(shards) = those(&|shard| shard.leader_node_id != 0 && is_weakened(shard)) {
         warnings.push(format!("a replica is missing in {shards}: do not stop another node"));
@@ -113,6 +147,7 @@ fn of_presence(node: &NodeStatus, status: &StatusResponse, layout: &StoredLayout
         _ if !node.refusal.is_empty() => {
             format!("node {id} refuses node {}: {}", status.answering_node_id, node.refusal)
         }
+        None if has_broken_link(node, status) => return None,
         None if is_needed() => {
             format!(
                 "node {id} does not answer: start it with its data. No node can be replaced in a shard without a leader"
@@ -241,6 +276,20 @@ mod tests {
             found.contains("node 2 does not answer: start it with its data") && !found.contains("`cirrus cluster"),
             "{found}"
         );
+    }
+
+    #[test]
+    fn a_broken_link_is_named_and_nobody_is_advised_to_recover_or_to_start_a_running_node() {
+        let node = |(node_id, unreached_node_ids)| NodeStatus { node_id, unreached_node_ids, ..Default::default() };
+        let nodes = [(1, vec![2, 3]), (2, vec![1]), (3, vec![])].map(node).to_vec();
+        let shards = vec![ShardStatus { voters: vec![1, 2, 3], ..Default::default() }];
+        let status = StatusResponse { answering_node_id: 1, feature_level: 2, nodes, shards, ..Default::default() };
+        let found = warnings(&status, &StoredLayout::default()).join("\n");
+        assert!(
+            found.contains("between nodes 1 and 2") && found.contains("node 1 cannot connect to node 3"),
+            "{found}"
+        );
+        assert!(!found.contains("cirrus recover") && !found.contains("start it"), "{found}");
     }
 
     #[test]

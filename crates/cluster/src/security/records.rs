@@ -114,7 +114,7 @@ impl ClusterNode {
             }
             let request =
                 ExecuteRequest { shard_id: CATALOG_SHARD, kind: Some(execute_request::Kind::Security(request)) };
-            match self.forwarder.execute(&node.address, request, deadline).await?.kind {
+            match self.forwarder.execute(&(&node).into(), request, deadline).await?.kind {
                 Some(execute_response::Kind::Security(answer)) => Ok(answer),
                 _ => Err(Failure::internal(format!("{} answered with something else", node.address))),
             }

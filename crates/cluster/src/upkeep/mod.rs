@@ -3,6 +3,7 @@
 pub(crate) mod attempts;
 pub(crate) mod bootstrap;
 mod founding;
+mod hand_overs;
 pub(crate) mod identity;
 pub(crate) mod layout;
 pub(crate) mod leftovers;

@@ -12,6 +12,7 @@ use cirrus_proto::{Failure, feature_level};
 use cirrus_replication::{MemoryView, Shard, ShardReport, StateView};
 use tokio::time::Instant;
 
+use super::hand_overs::FailedHandOvers;
 use super::layout::KnownLayout;
 use crate::node::ClusterNode;
 use crate::planning::steps::{Goal, Step, Surroundings, next_step};
@@ -22,8 +23,6 @@ const SLEEPING_TICKS: u64 = 10;
 const CHANGE_BOUND: Duration = Duration::from_secs(5);
 /// Maximum time for which a leadership transfer may block a shard's writes.
 const HAND_OVER_BOUND: Duration = Duration::from_secs(1);
-/// How long to wait after a failed hand-over before the next one.
-const HAND_OVER_BACKOFF: Duration = Duration::from_secs(23);
 /// How long a shard keeps its leader before the leadership is handed over to the preferred leader.
 const LEADER_SETTLE: Duration = Duration::from_secs(3);
 
@@ -32,14 +31,15 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
     let mut connected_since = BTreeMap::new();
     // The earliest time of the next hand-over, for each shard that this node leads.
     let mut hand_over_from: BTreeMap<u32, Instant> = BTreeMap::new();
+    let mut failed = FailedHandOvers::default();
     // What the last tick was based on, if it found nothing to do.
     let mut at_rest = None;
     for tick in 0..u64::MAX {
         tokio::time::sleep(TICK).await;
         let known = node.layout.read().clone();
-        let around = look_around(&node, &known, &mut connected_since);
+        let around = look_around(&node, &known, &mut connected_since, &failed);
         let mut shards = node.replication.shards();
-        shards.retain(|_, shard| shard.leads());
+        shards.retain(|_, shard| shard.leads() && shard.successor().is_none());
         hand_over_from.retain(|shard_id, _| shards.contains_key(shard_id));
         let is_unchanged = at_rest.is_some_and(|(read_at, before)| read_at == known.read_at && around == before);
         shards.retain(|_, shard| !is_unchanged || tick.is_multiple_of(SLEEPING_TICKS) || !shard.is_asleep());
@@ -52,21 +52,25 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
             steps
                 .extend(step.filter(|step| is_settled || !matches!(step, Step::HandOver(_))).map(|step| (shard, step)));
         }
+        failed.thin_out(&mut steps);
         let taken =
             futures::future::join_all(steps.iter().map(|(shard, step)| take(shard, *step, &known, &around))).await;
         at_rest = (!has_work).then_some((known.read_at, around));
         for ((shard, step), result) in steps.into_iter().zip(taken) {
+            failed.note(step, result.is_ok(), Instant::now());
             if let Err(failure) = result {
                 tracing::warn!(shard = shard.id(), ?step, %failure, "placement: will try again");
-                if matches!(step, Step::HandOver(_)) {
-                    hand_over_from.insert(shard.id(), Instant::now() + HAND_OVER_BACKOFF);
-                }
             }
         }
     }
 }
 
-fn look_around(node: &ClusterNode, known: &KnownLayout, connected_since: &mut BTreeMap<u64, Instant>) -> Surroundings {
+fn look_around(
+    node: &ClusterNode,
+    known: &KnownLayout,
+    connected_since: &mut BTreeMap<u64, Instant>,
+    failed: &FailedHandOvers,
+) -> Surroundings {
     let (own_id, members) = (node.config.node_id, node.learn_members());
     // Connect even if no shard needs the link. Nodes report their last log records over links, which reveals a node that runs on an older
     // copy of its data.
@@ -74,16 +78,20 @@ fn look_around(node: &ClusterNode, known: &KnownLayout, connected_since: &mut BT
     let since = |id| (id, connected_since.get(&id).copied().unwrap_or_else(Instant::now));
     *connected_since = reached.map(|member| member.node_id).chain([own_id]).map(since).collect();
     let leaving = known.layout.nodes.iter().filter(|(_, node)| node.state().is_leaving()).map(|(id, _)| *id);
+    let (paused, paused_aside) = failed.paused(Instant::now());
+    let is_mutual = |id: u64| id == own_id || node.replication.is_called_by(id);
     Surroundings {
         own_id,
         members,
         reached: connected_since.keys().copied().collect(),
         settled: connected_since
             .iter()
-            .filter(|(_, since)| since.elapsed() >= LEADER_SETTLE)
+            .filter(|(id, since)| since.elapsed() >= LEADER_SETTLE && is_mutual(**id) && !paused.contains(*id))
             .map(|(id, _)| *id)
             .collect(),
         unfit: leaving.chain(node.replication.unfit_to_lead()).collect(),
+        links: node.replication.connectivity(),
+        paused_aside,
     }
 }
 
@@ -155,6 +163,6 @@ async fn take(shard: &Shard, step: Step, known: &KnownLayout, around: &Surroundi
         Step::Split(split) => {
             shard.execute(Command::own(Kind::SplitShard(split)), Instant::now() + CHANGE_BOUND).await.map(drop)
         }
-        Step::HandOver(id) => shard.transfer_leader(id, HAND_OVER_BOUND).await,
+        Step::HandOver(id) | Step::Resign(id) => shard.transfer_leader(id, HAND_OVER_BOUND).await,
     }
 }

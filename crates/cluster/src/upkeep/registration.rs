@@ -213,7 +213,6 @@ impl ClusterNode {
     /// Records that the node belongs to this cluster.
     pub(crate) fn belong(&self, cluster_id: &str, shard_count: u32) {
         self.replication.set_cluster(cluster_id);
-        self.forwarder.set_cluster(cluster_id);
         self.evaluators.follow_catalog(&self.replication, shard_count);
         // A node never changes its cluster, so if this fails, the same values have already been set.
         let (cluster_id, shard_map) = (cluster_id.to_owned(), Arc::new(ShardMap::even(shard_count)).into());

@@ -37,6 +37,6 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
 
 async fn check(node: &ClusterNode, shard_id: u32) -> Result<(), Failure> {
     let Some((_, leader)) = node.replication.reported_leader(shard_id) else { return Ok(()) };
-    let described = node.remote_replica(leader.node_id, &node.replication.latest_address(&leader), shard_id).await?;
+    let described = node.remote_replica(&node.recipient(&leader), shard_id).await?;
     node.replication.remove_if_excluded(shard_id, &described).await
 }

@@ -61,6 +61,7 @@ impl Peers {
         self.known.lock().remove(&node_id);
         self.space.note_peer(node_id, false);
         self.clock.forget(node_id);
+        self.contacts().forget(node_id);
     }
 
     pub(crate) fn check_may_take_part(&self, node: &Node, greeting: &pb::Greeting) -> Result<(), String> {

@@ -39,12 +39,19 @@ impl Replication {
         let mut leader = shard.leader();
         let is_led_elsewhere = |view: &LeaderView| view.leader.is_some() && !view.is_here;
         while !is_led_elsewhere(&leader.borrow()) && !shard.has_no_other_voter() && self.reaches_quorum(shard) {
+            let links = self.connectivity();
+            // A leader that cannot connect to this node never announces itself here.
+            if shard.successor().is_some_and(|leader| links.broken.contains(&(leader, self.config.node_id))) {
+                return;
+            }
             let targets = shard.transfer_targets();
             let reached = targets.into_iter().filter(|target| self.is_connected(*target));
             let unfit = self.unfit_to_lead();
             // Use the preferred target if possible, since a hand-over to it may already be running, and another target might compete with
             // it.
-            let target = reached.min_by_key(|target| (unfit.contains(target), Some(*target) != preferred));
+            let target = reached.min_by_key(|target| {
+                (unfit.contains(target), links.cut_off_from(*target).len(), Some(*target) != preferred)
+            });
             let taken_over = async {
                 match target.filter(|_| shard.believes_to_lead()) {
                     Some(target) => shard.transfer_leader(target, TRANSFER_BOUND).await,

@@ -14,7 +14,8 @@
 //! whether this node or another, gets a single request until it has accepted one.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+
+use cirrus_replication::Recipient;
 
 use super::answered::Answered;
 
@@ -40,8 +41,8 @@ pub(super) enum Place {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step<T> {
     Run(Place, T),
-    /// Send the request to the leader at this address.
-    Relay(Arc<str>, T),
+    /// Send the request to this leader.
+    Relay(Recipient, T),
     /// Fail a refused request, since a later one may have taken effect, and sending it again would reverse their order.
     Overtaken(T),
 }
@@ -49,10 +50,10 @@ pub(super) enum Step<T> {
 /// The state of one shard's requests on one pipeline. Requests are numbered in the order in which they were sent.
 #[derive(Debug)]
 pub(super) struct Lane<T> {
-    /// The address of the shard's leader; `None` if that is this node.
-    leader: Option<Arc<str>>,
+    /// The shard's leader; `None` if that is this node.
+    leader: Option<Recipient>,
     /// The node that accepted the last relayed request.
-    accepting: Option<Arc<str>>,
+    accepting: Option<Recipient>,
     /// Whether this node accepted the last request that it was given.
     is_accepting_here: bool,
     reads: usize,
@@ -146,7 +147,7 @@ impl<T> Lane<T> {
         number: u64,
         access: Access,
         request: T,
-        leader: Option<Arc<str>>,
+        leader: Option<Recipient>,
     ) -> Result<(), T> {
         self.leave(place, false);
         if self.is_overtaken(number, ANY_SLOT) {
@@ -215,8 +216,12 @@ impl<T> Lane<T> {
 mod tests {
     use super::*;
 
+    fn other_node() -> Recipient {
+        Recipient { node_id: 2, address: "b".into() }
+    }
+
     fn lane(requests: &[(Access, u64)]) -> Lane<u64> {
-        let mut lane = Lane { accepting: Some("b".into()), is_accepting_here: true, ..Lane::default() };
+        let mut lane = Lane { accepting: Some(other_node()), is_accepting_here: true, ..Lane::default() };
         for (access, number) in requests {
             lane.arrive(*access, *number);
         }
@@ -262,11 +267,11 @@ mod tests {
         let mut lane = lane(&[(Write, 1), (Write, 2)]);
         assert_eq!(steps(&mut lane).len(), 2);
         lane.arrive(Write, 3);
-        assert_eq!(lane.refused(Executor, 2, Write, 2, Some("b".into())), Ok(()));
+        assert_eq!(lane.refused(Executor, 2, Write, 2, Some(other_node())), Ok(()));
         assert_eq!(steps(&mut lane), [], "1 is under way here");
-        assert_eq!(lane.refused(Executor, 1, Write, 1, Some("b".into())), Ok(()));
+        assert_eq!(lane.refused(Executor, 1, Write, 1, Some(other_node())), Ok(()));
         lane.arrive(Read, 4);
-        let relayed = |number| Relay("b".into(), number);
+        let relayed = |number| Relay(other_node(), number);
         assert_eq!(steps(&mut lane), [1, 2].map(relayed).into_iter().chain([3, 4].map(relayed)).collect::<Vec<_>>());
     }
 
@@ -275,7 +280,7 @@ mod tests {
         let mut lane = lane(&[(Write, 1), (Write, 2)]);
         assert_eq!(steps(&mut lane).len(), 2);
         lane.answered(Executor, 2, 0);
-        assert_eq!(lane.refused(Executor, 1, Write, 1, Some("b".into())), Err(1));
+        assert_eq!(lane.refused(Executor, 1, Write, 1, Some(other_node())), Err(1));
     }
 
     #[test]
@@ -296,9 +301,9 @@ mod tests {
     fn relaying() -> Lane<u64> {
         let mut lane = lane(&[(Write, 1)]);
         assert_eq!(steps(&mut lane).len(), 1);
-        assert_eq!(lane.refused(Executor, 1, Write, 1, Some("b".into())), Ok(()));
+        assert_eq!(lane.refused(Executor, 1, Write, 1, Some(other_node())), Ok(()));
         lane.arrive(Write, 2);
-        assert_eq!(steps(&mut lane), [Relay("b".into(), 1), Relay("b".into(), 2)]);
+        assert_eq!(steps(&mut lane), [Relay(other_node(), 1), Relay(other_node(), 2)]);
         lane
     }
 

@@ -21,6 +21,7 @@ use cirrus_proto::internal::v1::{Caller, Command, query, query_result, reply};
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{GetRequest, PipelineRequest, PipelineResponse};
 use cirrus_proto::{Failure, Reason, ShardMap};
+use cirrus_replication::{NodeChannels, Recipient, Windows};
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
 use tokio::sync::{mpsc, watch};
@@ -38,9 +39,8 @@ use crate::config::LimitsSection;
 use crate::edge::{
     Arrival, Edge, check_consistency, is_forwarded, mismatched_reply, read_span, reply_kind, request_span,
 };
-use crate::grpc::key_value_client;
+use crate::grpc::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, key_value_client};
 use crate::observation::Rpc;
-use crate::peers::Peers;
 use crate::places::{Origin, Place as ConnectionPlace};
 use crate::security::caller_of;
 
@@ -53,31 +53,27 @@ pub(crate) struct Pipelines {
     admission: Admission,
     rpcs: Arc<[Rpc; KINDS.len()]>,
     bounds: Bounds,
-    peers: Peers,
+    channels: NodeChannels,
     stopping: watch::Receiver<bool>,
 }
 
 impl Pipelines {
     /// Creates the service for pipelines. `stopping` becomes true when the node stops. After that, pipelines read no more requests, send
     /// the remaining answers, and end.
-    pub(crate) fn new(
-        edge: Arc<Edge>,
-        limits: &LimitsSection,
-        peers: Peers,
-        stopping: watch::Receiver<bool>,
-    ) -> Pipelines {
+    pub(crate) fn new(edge: Arc<Edge>, limits: &LimitsSection, stopping: watch::Receiver<bool>) -> Pipelines {
         let bounds = Bounds {
             requests: limits.pipeline_requests,
             bytes: limits.pipeline_bytes,
             deadline: edge.deadlines.default,
             may_relay: true,
         };
+        let windows = Windows { stream_bytes: STREAM_WINDOW_BYTES, connection_bytes: CONNECTION_WINDOW_BYTES };
         Pipelines {
+            channels: edge.node.replication().channels(windows),
             edge,
             admission: Admission::new("pipelines", limits.pipeline_streams),
             rpcs: Arc::new(KINDS.map(Rpc::new)),
             bounds,
-            peers,
             stopping,
         }
     }
@@ -154,11 +150,11 @@ impl Shards for Routes {
         self.pipelines.edge.node.evaluators().shares().has_room(&self.caller)
     }
 
-    fn open(&self, leader: &str, requests: mpsc::UnboundedReceiver<PipelineRequest>) -> Opening {
-        let channel = self.pipelines.peers.channel(leader);
+    fn open(&self, leader: &Recipient, requests: mpsc::UnboundedReceiver<PipelineRequest>) -> Opening {
+        let channel = self.pipelines.channels.to(leader);
         let request = self.pipelines.edge.node.forwarded(&self.caller, UnboundedReceiverStream::new(requests));
         Box::pin(async move {
-            let answers: Answers = key_value_client(channel?).pipeline(request).await?.into_inner().boxed();
+            let answers: Answers = key_value_client(channel).pipeline(request).await?.into_inner().boxed();
             Ok(answers)
         })
     }

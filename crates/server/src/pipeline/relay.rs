@@ -3,9 +3,10 @@
 //! All requests are sent over one stream, which preserves their order. The other node answers or refuses them, but never forwards them
 //! again.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{PipelineRequest, PipelineResponse};
@@ -14,7 +15,11 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, Sleep};
 use tonic::Status;
+
+/// A request only counts as overdue once no answer has arrived for this long. Its own may have had to wait for a slow client.
+const SILENCE_MIN: Duration = Duration::from_millis(250);
 
 /// The other node's answers.
 pub(super) type Answers = BoxStream<'static, Result<PipelineResponse, Status>>;
@@ -27,8 +32,13 @@ pub(super) struct Relay<T> {
     /// The queue of requests that will be sent. It needs no limit, since the pipeline limits the number of its concurrent requests.
     requests: mpsc::UnboundedSender<PipelineRequest>,
     state: State,
-    /// The data of unanswered requests, by the requests' numbers.
-    outstanding: HashMap<u64, T>,
+    /// The deadlines and data of unanswered requests, by the requests' numbers. A higher number never has an earlier deadline.
+    outstanding: BTreeMap<u64, (Instant, T)>,
+    /// Whether an answer has arrived since `answered` was set.
+    has_new_answers: bool,
+    answered: Option<Instant>,
+    /// Fires no later than the first request is overdue.
+    timer: Pin<Box<Sleep>>,
 }
 
 enum State {
@@ -39,6 +49,8 @@ enum State {
 /// An event on a relay.
 pub(super) enum Event<T> {
     Answered(T, Response),
+    /// The deadline of this request has passed.
+    Overdue(T),
     /// The stream broke before these requests were answered.
     Broken(Vec<T>, Status),
 }
@@ -47,17 +59,47 @@ impl<T> Relay<T> {
     /// Creates a relay. `open` opens its stream to the other node.
     pub(super) fn new(open: impl FnOnce(mpsc::UnboundedReceiver<PipelineRequest>) -> Opening) -> Relay<T> {
         let (requests, receiver) = mpsc::unbounded_channel();
-        Relay { requests, state: State::Opening(open(receiver)), outstanding: HashMap::new() }
+        Relay {
+            requests,
+            state: State::Opening(open(receiver)),
+            outstanding: BTreeMap::new(),
+            has_new_answers: false,
+            answered: None,
+            timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
+        }
     }
 
     /// Sends a request. If the stream has already broken, [`Relay::poll`] reports it.
-    pub(super) fn send(&mut self, number: u64, request: PipelineRequest, kept: T) {
-        self.outstanding.insert(number, kept);
+    pub(super) fn send(&mut self, number: u64, request: PipelineRequest, deadline: Instant, kept: T) {
+        self.outstanding.insert(number, (deadline, kept));
         let _ = self.requests.send(PipelineRequest { id: number, ..request });
     }
 
     /// Waits for the next event. After [`Event::Broken`], drop the relay.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Event<T>> {
+        match self.poll_stream(context) {
+            Poll::Pending => self.poll_overdue(context),
+            event => event,
+        }
+    }
+
+    fn poll_overdue(&mut self, context: &mut Context<'_>) -> Poll<Event<T>> {
+        if std::mem::take(&mut self.has_new_answers) {
+            self.answered = Some(Instant::now());
+        }
+        let Some(first) = self.outstanding.first_entry() else { return Poll::Pending };
+        let due = self.answered.map_or(first.get().0, |answered| first.get().0.max(answered + SILENCE_MIN));
+        // Setting the timer costs time, so it may fire early.
+        while Instant::now() < due {
+            if self.timer.is_elapsed() || due < self.timer.deadline() {
+                self.timer.as_mut().reset(due);
+            }
+            ready!(self.timer.as_mut().poll(context));
+        }
+        Poll::Ready(Event::Overdue(first.remove().1))
+    }
+
+    fn poll_stream(&mut self, context: &mut Context<'_>) -> Poll<Event<T>> {
         loop {
             match &mut self.state {
                 State::Opening(opening) => match Pin::new(opening).poll(context) {
@@ -68,8 +110,9 @@ impl<T> Relay<T> {
                 State::Open(answers) => match answers.poll_next_unpin(context) {
                     Poll::Pending => return Poll::Pending,
                     Poll::Ready(Some(Ok(PipelineResponse { id, response: Some(response) }))) => {
-                        // Ignore an answer that belongs to no request.
-                        if let Some(kept) = self.outstanding.remove(&id) {
+                        self.has_new_answers = true;
+                        // Ignore an answer that belongs to no request, or comes too late.
+                        if let Some((_, kept)) = self.outstanding.remove(&id) {
                             return Poll::Ready(Event::Answered(kept, response));
                         }
                     }
@@ -87,7 +130,7 @@ impl<T> Relay<T> {
     }
 
     fn broken(&mut self, status: Status) -> Event<T> {
-        Event::Broken(self.outstanding.drain().map(|(_, kept)| kept).collect(), status)
+        Event::Broken(std::mem::take(&mut self.outstanding).into_values().map(|(_, kept)| kept).collect(), status)
     }
 }
 
@@ -101,7 +144,7 @@ pub(super) fn failure_of_broken(status: &Status, is_read: bool) -> Failure {
     }
     let message = format!("the connection to the shard's leader broke: {}", status.message());
     let was_turned_away = Failure::from_status(status)
-        .is_some_and(|failure| matches!(failure.reason, Reason::WrongCluster | Reason::NotReady));
+        .is_some_and(|failure| matches!(failure.reason, Reason::NoLeader | Reason::NotReady));
     let reason = if is_read || was_turned_away { Reason::NoLeader } else { Reason::OutcomeUnknown };
     Failure::new(reason, message)
 }

@@ -19,6 +19,7 @@ use std::time::Duration;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{PipelineRequest, PipelineResponse};
 use cirrus_proto::{Failure, Reason, ShardMap};
+use cirrus_replication::Recipient;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt as _};
@@ -56,8 +57,8 @@ pub(super) trait Shards: Send + Unpin + 'static {
     fn has_turn(&self) -> bool {
         true
     }
-    /// Opens a pipeline to the node at the address `leader`.
-    fn open(&self, leader: &str, requests: mpsc::UnboundedReceiver<PipelineRequest>) -> Opening;
+    /// Opens a pipeline to another node.
+    fn open(&self, leader: &Recipient, requests: mpsc::UnboundedReceiver<PipelineRequest>) -> Opening;
 }
 
 /// A request that has not been answered.
@@ -128,7 +129,7 @@ pub(super) struct Answering<I, S, R, F> {
     held: Vec<(Pending, Operation)>,
     /// The number of shards in a newer map that another node has, and until when paused lanes wait for that map.
     awaited_map: Option<(u32, Instant)>,
-    relays: HashMap<Arc<str>, Relay<(Pending, Operation)>>,
+    relays: HashMap<Recipient, Relay<(Pending, Operation)>>,
     /// The shards whose lanes are paused until `pause` ends.
     paused: Vec<u32>,
     pause: Option<Pin<Box<Sleep>>>,
@@ -433,12 +434,12 @@ where
     }
 }
 
-/// Returns the leader's address if the failure contains it.
-fn leader_of(failure: &Failure) -> Option<Arc<str>> {
+/// Returns the leader if the failure names it.
+fn leader_of(failure: &Failure) -> Option<Recipient> {
     if failure.reason != Reason::NotLeader {
         return None;
     }
-    failure.metadata.get("leader").filter(|leader| !leader.is_empty()).map(|leader| Arc::from(leader.as_str()))
+    Recipient::leader_in(failure)
 }
 
 fn is_refusal(response: &Response) -> bool {

@@ -93,8 +93,12 @@ impl Shards for Routes {
         !self.0.is_full.load(Ordering::Relaxed)
     }
 
-    fn open(&self, leader: &str, requests: mpsc::UnboundedReceiver<PipelineRequest>) -> Opening {
-        assert_eq!(leader, "node-2:7100");
+    fn open(
+        &self,
+        leader: &cirrus_replication::Recipient,
+        requests: mpsc::UnboundedReceiver<PipelineRequest>,
+    ) -> Opening {
+        assert_eq!(leader.to_string(), "node 2 at node-2:7100");
         let world = Arc::clone(&self.0);
         if let Some(answers) = world.scripted.lock().unwrap().take() {
             *world.unanswered.lock().unwrap() = Some(requests);
@@ -137,7 +141,8 @@ async fn run(world: Arc<World>, job: Job) -> Outcome {
         return Outcome { pending, place, result: Err(failure), operation: kept };
     }
     if world.led_elsewhere.load(Ordering::Relaxed) {
-        let failure = Failure::new(Reason::NotLeader, "not here").with("leader", "node-2:7100");
+        let failure =
+            Failure::new(Reason::NotLeader, "not here").with("leader", "node-2:7100").with("leader_node_id", 2);
         return Outcome { pending, place, result: Err(failure), operation: kept };
     }
     world.ran.lock().unwrap().push((key_of(&operation), place));
@@ -276,6 +281,19 @@ async fn a_write_whose_relay_breaks_has_an_unknown_outcome() {
     let mut client = open(&world, BOUNDS, std::future::pending());
     let id = client.put("k");
     assert_eq!(reason(&client.finish().await[&id]), "OUTCOME_UNKNOWN");
+}
+
+#[tokio::test]
+async fn a_write_whose_relay_is_silent_is_answered_at_its_deadline() {
+    let world = Arc::new(World::default());
+    world.led_elsewhere.store(true, Ordering::Relaxed);
+    let (_silent, answers) = mpsc::unbounded_channel();
+    *world.scripted.lock().unwrap() = Some(answers);
+    let mut client = open(&world, Bounds { deadline: Duration::from_millis(500), ..BOUNDS }, std::future::pending());
+    let id = client.put("k");
+    let answers = tokio::time::timeout(Duration::from_secs(60), client.finish()).await.unwrap();
+    let was_sent = world.unanswered.lock().unwrap().is_some();
+    assert_eq!(reason(&answers[&id]), if was_sent { "OUTCOME_UNKNOWN" } else { "DEADLINE_EXCEEDED" });
 }
 
 #[tokio::test]

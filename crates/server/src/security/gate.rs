@@ -219,6 +219,13 @@ impl Gate {
         Ok(())
     }
 
+    /// Checks that a call which should be passed on to another node comes from a member.
+    pub(crate) fn check_member(&self, place: Option<&Place>, headers: &HeaderMap, path: &str) -> Result<(), Failure> {
+        self.noted(path, self.check_node(place, headers, Need::Member))?;
+        place.inspect(|place| place.belongs_to(None));
+        Ok(())
+    }
+
     /// Whether a connection may be a link. A removed node passes here, so that the link can refuse it with the reason.
     pub(crate) fn admits_link(&self, place: &Place) -> bool {
         let was_removed = place.certificate().and_then(|own| own.node_id()).is_some_and(|id| self.node.was_removed(id));

@@ -7,8 +7,7 @@ use cirrus_evaluator::export_database;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::sql_client::SqlClient;
 use cirrus_proto::v1::{SqlDatabase, SqlExportRequest, SqlExportResponse};
-use cirrus_replication::Shard;
-use tonic::transport::Channel;
+use cirrus_replication::{NodeChannel, Shard};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::outflow::{Outflow, Streamed};
@@ -39,7 +38,7 @@ impl Streamed for SqlExportRequest {
     }
 
     async fn ask(
-        mut leader: SqlClient<Channel>,
+        mut leader: SqlClient<NodeChannel>,
         request: Request<Self>,
     ) -> Result<Response<Streaming<SqlExportResponse>>, Status> {
         leader.export(request).await

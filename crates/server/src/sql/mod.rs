@@ -32,7 +32,6 @@ use crate::config::SqlSection;
 use crate::edge::{Arrival, Edge, check_consistency, code_of, fitting, read_span, respond};
 use crate::handlers::handlers;
 use crate::observation::Rpc;
-use crate::peers::Peers;
 
 /// Maximum number of concurrent MigrateDatabases requests on the node.
 const MIGRATIONS_MAX: usize = 8;
@@ -101,9 +100,10 @@ handlers! {
 impl SqlService {
     pub(crate) fn new(edge: Arc<Edge>, config: &SqlSection) -> Self {
         let idle = Duration::from_millis(config.stream_idle_ms);
-        let peers =
-            Peers::for_slow_streams(edge.node.connector().clone(), config.exports.saturating_add(config.query_streams));
-        let outflows = |names, most| Outflows::new(Arc::clone(&edge), peers.clone(), names, most, idle);
+        let windows =
+            cirrus_replication::Windows::for_slow_streams(config.exports.saturating_add(config.query_streams));
+        let channels = edge.node.replication().channels(windows);
+        let outflows = |names, most| Outflows::new(Arc::clone(&edge), channels.clone(), names, most, idle);
         SqlService {
             exports: outflows(("Sql/Export", "exports"), config.exports),
             query_streams: outflows(("Sql/QueryStream", "query streams"), config.query_streams),

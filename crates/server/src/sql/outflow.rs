@@ -11,18 +11,16 @@ use cirrus_evaluator::Claim;
 use cirrus_proto::v1::sql_client::SqlClient;
 use cirrus_proto::v1::{ReadConsistency, SqlDatabase};
 use cirrus_proto::{Failure, Reason};
-use cirrus_replication::Shard;
+use cirrus_replication::{NodeChannel, NodeChannels, Shard};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::admission::{Admission, Admitted};
 use crate::edge::{Edge, check_consistency, code_of, is_forwarded};
 use crate::observation::Rpc;
-use crate::peers::Peers;
 use crate::security::caller_of;
 
 /// Maximum number of messages that wait for the client.
@@ -141,7 +139,7 @@ pub(super) trait Streamed: Send + Sized + 'static {
 
     /// Requests the stream from the shard's leader.
     fn ask(
-        leader: SqlClient<Channel>,
+        leader: SqlClient<NodeChannel>,
         request: Request<Self>,
     ) -> impl Future<Output = Result<Response<Streaming<Self::Message>>, Status>> + Send;
 }
@@ -149,7 +147,7 @@ pub(super) trait Streamed: Send + Sized + 'static {
 /// Starts streams of one kind.
 pub(super) struct Outflows {
     edge: Arc<Edge>,
-    peers: Peers,
+    channels: NodeChannels,
     admission: Admission,
     idle: Duration,
     rpc: Rpc,
@@ -160,12 +158,12 @@ impl Outflows {
     /// their metrics.
     pub(super) fn new(
         edge: Arc<Edge>,
-        peers: Peers,
+        channels: NodeChannels,
         (rpc, kind): (&'static str, &'static str),
         most: usize,
         idle: Duration,
     ) -> Outflows {
-        Outflows { edge, peers, admission: Admission::new(kind, most), idle, rpc: Rpc::new(rpc) }
+        Outflows { edge, channels, admission: Admission::new(kind, most), idle, rpc: Rpc::new(rpc) }
     }
 
     /// Returns the [`Admission`] that counts the running streams.
@@ -208,11 +206,11 @@ impl Outflows {
                     drop(running);
                 });
             }
-            Route::Leader(address) => {
-                let leader = SqlClient::new(self.peers.channel(&address)?);
+            Route::Leader(leader) => {
+                let leader = SqlClient::new(self.channels.to(&leader));
                 let mut forwarded = edge.node.forwarded(&caller, request);
                 forwarded.set_timeout(deadline.saturating_duration_since(Instant::now()));
-                let relayed = R::ask(leader, forwarded).await;
+                let relayed = timeout_at(deadline, R::ask(leader, forwarded)).await.map_err(|_| outflow.late())?;
                 tokio::spawn(outflow.relay(relayed.map_err(|status| broken(R::WHAT, &status))?.into_inner()));
             }
         }

@@ -3,8 +3,7 @@
 use cirrus_proto::Failure;
 use cirrus_proto::v1::sql_client::SqlClient;
 use cirrus_proto::v1::{SqlDatabase, SqlQueryStreamRequest, SqlQueryStreamResponse};
-use cirrus_replication::Shard;
-use tonic::transport::Channel;
+use cirrus_replication::{NodeChannel, Shard};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::outflow::{Outflow, Streamed};
@@ -33,7 +32,7 @@ impl Streamed for SqlQueryStreamRequest {
     }
 
     async fn ask(
-        mut leader: SqlClient<Channel>,
+        mut leader: SqlClient<NodeChannel>,
         request: Request<Self>,
     ) -> Result<Response<Streaming<SqlQueryStreamResponse>>, Status> {
         leader.query_stream(request).await

@@ -1,11 +1,11 @@
 //! Sends a pipeline's requests to the nodes that lead their shards, and collects the answers.
 
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use cirrus_proto::v1::PipelineRequest;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::{Failure, Reason};
+use cirrus_replication::Recipient;
 use futures::Stream;
 use tonic::Status;
 
@@ -21,7 +21,7 @@ where
     R: Fn(Job) -> F,
     F: Future<Output = Outcome>,
 {
-    pub(super) fn relay(&mut self, leader: Arc<str>, pending: Pending, operation: Operation) {
+    pub(super) fn relay(&mut self, leader: Recipient, pending: Pending, operation: Operation) {
         if pending.started.elapsed() >= self.bounds.deadline {
             let text = format!("the deadline passed while the request waited for shard {}", pending.shard_id);
             return self.conclude(None, pending, response_of_failure(Failure::new(Reason::DeadlineExceeded, text)));
@@ -30,7 +30,7 @@ where
         let relay =
             self.relays.entry(leader).or_insert_with_key(|leader| Relay::new(|requests| shards.open(leader, requests)));
         let request = PipelineRequest { id: 0, request: operation.clone().into_request() };
-        relay.send(pending.number, request, (pending, operation));
+        relay.send(pending.number, request, pending.started + self.bounds.deadline, (pending, operation));
     }
 
     /// Collects answers from other nodes. Returns whether there were any.
@@ -62,6 +62,14 @@ where
         for event in events {
             match event {
                 Event::Answered(request, response) => self.settle_relayed(request, response),
+                Event::Overdue((pending, _)) => {
+                    let is_read = pending.access == Some(Access::Read);
+                    let reason = if is_read { Reason::DeadlineExceeded } else { Reason::OutcomeUnknown };
+                    let shard_id = pending.shard_id;
+                    let text = format!("the leader of shard {shard_id} did not answer before the deadline");
+                    self.conclude(None, pending, response_of_failure(Failure::new(reason, text)));
+                    self.advance(shard_id);
+                }
                 Event::Broken(unanswered, status) => {
                     for request in unanswered {
                         let failure = failure_of_broken(&status, request.0.access == Some(Access::Read));

@@ -1,0 +1,80 @@
+//! Spaces out the hand-overs to nodes that have failed to take over. Each failure stalls a shard's writes for about a second.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cirrus_replication::Backoff;
+use tokio::time::Instant;
+
+use crate::planning::steps::Step;
+
+/// The first pause before a node is again offered a shard that has a good leader.
+const HAND_OVER_PAUSE: Duration = Duration::from_secs(8);
+/// The same for a shard whose leader has broken links.
+const STEP_ASIDE_PAUSE: Duration = Duration::from_secs(2);
+
+/// The nodes whose latest hand-over failed. This is kept by node, not by shard, since a failure usually costs the leadership, and the node
+/// would fail with other shards as well.
+#[derive(Default)]
+pub(super) struct FailedHandOvers {
+    handed_over: BTreeMap<u64, Backoff>,
+    stepped_aside: BTreeMap<u64, Backoff>,
+}
+
+impl FailedHandOvers {
+    /// Records the result of a step.
+    pub(super) fn note(&mut self, step: Step, has_succeeded: bool, now: Instant) {
+        let (Step::HandOver(node_id) | Step::Resign(node_id)) = step else { return };
+        if has_succeeded {
+            self.handed_over.remove(&node_id);
+            self.stepped_aside.remove(&node_id);
+            return;
+        }
+        self.handed_over.entry(node_id).or_default().fail(now, HAND_OVER_PAUSE);
+        if matches!(step, Step::Resign(_)) {
+            self.stepped_aside.entry(node_id).or_default().fail(now, STEP_ASIDE_PAUSE);
+        }
+    }
+
+    /// Returns the nodes that get no [`Step::HandOver`] for now, and those that get no [`Step::Resign`].
+    pub(super) fn paused(&self, now: Instant) -> (BTreeSet<u64>, BTreeSet<u64>) {
+        let pausing = |failed: &BTreeMap<u64, Backoff>| {
+            failed.iter().filter(|(_, backoff)| backoff.is_pausing(now)).map(|(node_id, _)| *node_id).collect()
+        };
+        (pausing(&self.handed_over), pausing(&self.stepped_aside))
+    }
+
+    /// Drops steps, so that a node which has failed is tried with a single shard.
+    pub(super) fn thin_out<T>(&self, steps: &mut Vec<(T, Step)>) {
+        let mut tried = BTreeSet::new();
+        steps.retain(|(_, step)| match step {
+            Step::HandOver(node_id) if self.handed_over.contains_key(node_id) => tried.insert(*node_id),
+            _ => true,
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_fails_to_take_over_gets_one_shard_after_ever_longer_pauses() {
+        let (mut failed, mut now) = (FailedHandOvers::default(), Instant::now());
+        for seconds in [8, 16, 32, 64, 64] {
+            // Several shards that fail together count once.
+            (0..3).for_each(|_| failed.note(Step::HandOver(2), false, now));
+            now += Duration::from_secs(seconds);
+            assert_eq!(failed.paused(now - Duration::from_millis(1)), (BTreeSet::from([2]), BTreeSet::new()));
+            assert!(failed.paused(now).0.is_empty());
+        }
+        let offered = |failed: &FailedHandOvers| {
+            let mut steps = [2, 2, 3, 3].map(|node_id| ((), Step::HandOver(node_id))).to_vec();
+            failed.thin_out(&mut steps);
+            steps.len()
+        };
+        assert_eq!(offered(&failed), 3);
+        failed.note(Step::HandOver(2), true, now);
+        assert_eq!(offered(&failed), 4);
+    }
+}

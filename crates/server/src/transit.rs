@@ -1,0 +1,56 @@
+//! Passes calls on between two nodes whose own link is broken. The bytes of a call and its answer flow through unread, so this works for
+//! streams, too.
+
+use std::sync::Arc;
+
+use cirrus_proto::{Failure, Reason};
+use cirrus_replication::{NodeChannels, Replication, Windows};
+use http::HeaderValue;
+use http_body_util::BodyExt as _;
+use tonic::Status;
+use tonic::body::Body;
+use tower_service::Service as _;
+
+use crate::admission::Admission;
+
+/// Maximum number of calls that are passed on at the same time.
+const CALLS_MAX: usize = 1024;
+/// The methods whose receiver believes the certificate of the connection. Passed on, they would let the sender speak as this node.
+const ONLY_IN_PERSON: [&str; 3] = ["InstallSnapshot", "Greet", "Join"];
+
+/// The calls that this node passes on.
+pub(crate) struct Transit {
+    channels: NodeChannels,
+    admission: Admission,
+}
+
+impl Transit {
+    pub(crate) fn new(replication: &Replication) -> Arc<Transit> {
+        let channels = replication.channels(Windows::for_slow_streams(CALLS_MAX));
+        Arc::new(Transit { channels, admission: Admission::new("calls in transit", CALLS_MAX) })
+    }
+
+    /// Sends a member's call to the node with the id `to`, and returns that node's answer.
+    pub(crate) async fn pass_on(
+        &self,
+        to: &HeaderValue,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, Failure> {
+        if let Some(method) = ONLY_IN_PERSON.iter().find(|method| request.uri().path().ends_with(**method)) {
+            return Err(Failure::new(Reason::PermissionDenied, format!("{method} is not passed on to other nodes")));
+        }
+        let node_id = to.to_str().ok().and_then(|id| id.parse().ok());
+        let node_id = node_id
+            .ok_or_else(|| Failure::invalid_field(cirrus_proto::PASS_TO_METADATA, format!("{to:?} is no node id")))?;
+        let (mut channel, admitted) = (self.channels.straight_to(node_id)?, self.admission.admit()?);
+        let broke_off = move |status: Status| format!("node {node_id} broke off: {}", status.message());
+        let answer = channel.call(request).await.map_err(|status| {
+            Failure::from_status(&status).unwrap_or_else(|| Failure::new(Reason::OutcomeUnknown, broke_off(status)))
+        })?;
+        // The answer's body keeps the place until the stream ends. Its errors lose their causes, which HTTP/2 would pass on as if they
+        // concerned the caller's own connection.
+        let keep_place = move |frame| (frame, &admitted).0;
+        let without_cause = move |status| Status::internal(broke_off(status));
+        Ok(answer.map(|body| Body::new(body.map_frame(keep_place).map_err(without_cause))))
+    }
+}
