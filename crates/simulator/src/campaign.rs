@@ -32,13 +32,14 @@ const REPEAT_EVERY: u64 = 100;
 
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total` is not among them: openraft already
 /// refuses the proposals of a deposed leader, so that its fence is only a second barrier.
-const RARE_PATHS: [(&str, &str); 19] = [
+const RARE_PATHS: [(&str, &str); 20] = [
     ("cirrus_splits_total", "replicas that were split"),
     ("cirrus_requests_rerouted_total", "requests that arrived after a split"),
     ("cirrus_group_wakes_total", "sleeping groups that were woken"),
     ("operator_drains", "nodes that were drained"),
     ("operator_deaths", "dead nodes that were replaced without a command"),
     ("cirrus_replicas_removed_total", "replicas that moved away"),
+    ("lasting_breakages", "broken links that lasted until all served"),
     ("cirrus_early_elections_total", "early elections"),
     ("cirrus_group_failures_total", "groups that failed"),
     ("cirrus_log_failures_total", "logs that failed"),

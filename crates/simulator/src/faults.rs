@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use crate::broken_links::Breakage;
 use crate::randomness::Dice;
 
 /// The name of [`FaultKind::InterruptedDisk`].
@@ -49,6 +50,10 @@ pub(crate) enum FaultKind {
     Pause { node: usize },
     /// The hosts in the set do not reach the others. If `one_way` is set, the others still reach them. Host 0 has the clients.
     Partition { hosts: BTreeSet<usize>, one_way: bool },
+    /// A firewall blocks some of the connections between nodes. It drops their packets, unless it `rejects` them.
+    Firewall { breakage: Breakage, rejects: bool },
+    /// The nodes' addresses lead to the wrong nodes.
+    StaleNames,
     /// All messages take longer.
     SlowNetwork,
     /// The connections between two hosts break.
@@ -77,6 +82,10 @@ impl FaultKind {
             FaultKind::Pause { .. } => "paused process",
             FaultKind::Partition { one_way: false, .. } => "partition",
             FaultKind::Partition { one_way: true, .. } => "one-way partition",
+            FaultKind::Firewall { breakage: Breakage::Incoming(_), .. } => "node that accepts no connections",
+            FaultKind::Firewall { breakage: Breakage::Outgoing(_), .. } => "node that cannot connect",
+            FaultKind::Firewall { .. } => "broken link",
+            FaultKind::StaleNames => "stale names",
             FaultKind::SlowNetwork => "slow network",
             FaultKind::Reset { .. } => "broken connections",
             FaultKind::WrongClock { .. } => "wrong clock",
@@ -89,13 +98,17 @@ impl FaultKind {
     }
 
     /// All names of faults.
-    pub(crate) const NAMES: [&str; 14] = [
+    pub(crate) const NAMES: [&str; 18] = [
         INTERRUPTED_DISK,
         "killed process",
         "power cut",
         "paused process",
         "partition",
         "one-way partition",
+        "node that accepts no connections",
+        "node that cannot connect",
+        "broken link",
+        "stale names",
         "slow network",
         "broken connections",
         "wrong clock",
@@ -122,6 +135,7 @@ pub(crate) fn plan(dice: &mut Dice, nodes: usize, from: Duration, to: Duration) 
         let lasts_ms = match kind {
             FaultKind::Kill { .. } | FaultKind::PowerCut { .. } if dice.once_in(2) => dice.within(5..=300),
             FaultKind::WrongClock { .. } => 2 * dice.within(100..=10_000),
+            FaultKind::StaleNames => dice.within(100..=4_000),
             FaultKind::HungDisk { .. } => dice.within(100..=8_000),
             FaultKind::Pause { .. } if dice.once_in(4) => dice.within(10_000..=30_000),
             _ => dice.within(100..=10_000),
@@ -141,6 +155,14 @@ fn draw(dice: &mut Dice, nodes: usize) -> FaultKind {
             }
         }
     };
+    if nodes > 1 && dice.once_in(8) {
+        let breakage = Breakage::draw(dice, &Vec::from_iter(1..=nodes));
+        return if dice.once_in(4) {
+            FaultKind::StaleNames
+        } else {
+            FaultKind::Firewall { breakage, rejects: dice.once_in(3) }
+        };
+    }
     match dice.within(1..=26) {
         1..=4 => FaultKind::Kill { node },
         5 => FaultKind::PowerCut { nodes: (1..=nodes).collect() },

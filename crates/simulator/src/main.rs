@@ -14,6 +14,7 @@
 //! | `observer` | the trace, and counters of rare events |
 //! | `campaign` | runs many seeds, reduces the faults of a failed one, and reports |
 
+mod broken_links;
 mod campaign;
 mod disk;
 mod expiry;

@@ -1,5 +1,6 @@
 //! A simulated network of byte streams, which behave like TCP connections: what arrives is complete and in order, but may arrive late.
-//! Links between hosts can be cut, in one direction or both, and connections can break.
+//! Links between hosts can be cut, in one direction or both, and connections can break. A firewall can block the connections that one
+//! host opens to another, and addresses can lead to the wrong hosts.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -16,6 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio::time::Sleep;
 
+use crate::host::CLIENTS;
 use crate::randomness::Dice;
 use crate::time;
 
@@ -37,6 +39,12 @@ struct State {
     hosts: BTreeMap<String, (usize, Presence)>,
     /// Pairs of hosts. What the first sends does not reach the second.
     cuts: BTreeSet<(usize, usize)>,
+    /// Pairs of hosts. The first cannot connect to the second, and what it sends on its open connections does not arrive.
+    blocked: BTreeSet<(usize, usize)>,
+    /// Whether blocked connections are refused and reset, instead of being silent.
+    rejects: bool,
+    /// Whether each node's address leads the other nodes to the next node.
+    misdirects: bool,
     pipes: Vec<Weak<Mutex<Pipe>>>,
 }
 
@@ -53,6 +61,8 @@ enum Presence {
 struct Pipe {
     from: usize,
     to: usize,
+    /// The host that opened the connection, and the other.
+    opened: (usize, usize),
     arriving: VecDeque<(Duration, Bytes)>,
     /// When everything that was sent so far has arrived.
     last: Duration,
@@ -73,6 +83,9 @@ impl Network {
             slow_max_us: None,
             hosts: BTreeMap::new(),
             cuts: BTreeSet::new(),
+            blocked: BTreeSet::new(),
+            rejects: false,
+            misdirects: false,
             pipes: Vec::new(),
         };
         Network(Arc::new(Mutex::new(state)))
@@ -108,9 +121,29 @@ impl Network {
 
     /// Replaces all cuts. Everything that was held up arrives soon if its way is free now.
     pub(crate) fn cut(&self, cuts: BTreeSet<(usize, usize)>) {
+        self.0.lock().cuts = cuts;
+        self.wake_readers();
+    }
+
+    /// Replaces the firewall's rules: the first host of each pair cannot connect to the second.
+    pub(crate) fn block(&self, blocked: BTreeSet<(usize, usize)>, rejects: bool) {
+        self.break_connections(|pipe| rejects && blocked.contains(&pipe.opened));
+        let mut state = self.0.lock();
+        (state.blocked, state.rejects) = (blocked, rejects);
+        drop(state);
+        self.wake_readers();
+    }
+
+    /// Lets the nodes exchange their addresses, which breaks their connections, while the names are stale. Or sets the names right, which
+    /// leaves the connections to the wrong nodes open.
+    pub(crate) fn misdirect(&self, misdirects: bool) {
+        self.0.lock().misdirects = misdirects;
+        self.break_connections(|pipe| misdirects && pipe.from != CLIENTS && pipe.to != CLIENTS);
+    }
+
+    fn wake_readers(&self) {
         let readers: Vec<Waker> = {
             let mut state = self.0.lock();
-            state.cuts = cuts;
             state.pipes.retain(|pipe| pipe.strong_count() > 0);
             state.pipes.iter().filter_map(|pipe| pipe.upgrade()?.lock().reader.take()).collect()
         };
@@ -147,8 +180,9 @@ impl Network {
         Duration::from_micros(state.dice.within(2_000..=if is_slow { most * 20 } else { most }))
     }
 
-    fn is_cut(&self, from: usize, to: usize) -> bool {
-        self.0.lock().cuts.contains(&(from, to))
+    fn is_cut(&self, pipe: &Pipe) -> bool {
+        let state = self.0.lock();
+        state.cuts.contains(&(pipe.from, pipe.to)) || pipe.opened.0 == pipe.from && state.blocked.contains(&pipe.opened)
     }
 
     /// Returns what opens connections from a host.
@@ -161,7 +195,12 @@ impl Network {
         tokio::time::sleep(self.delay()).await;
         let reached = {
             let state = self.0.lock();
-            match state.hosts.get(&address) {
+            let named = match state.misdirects && from != CLIENTS {
+                true => state.hosts.iter().find(|(other, _)| **other > address).or(state.hosts.first_key_value()),
+                false => state.hosts.get_key_value(&address),
+            };
+            match named.map(|(_, host)| host) {
+                Some((to, _)) if state.blocked.contains(&(from, *to)) => state.rejects.then_some(None),
                 Some((to, _)) if state.cuts.contains(&(from, *to)) || state.cuts.contains(&(*to, from)) => None,
                 Some((_, Presence::Silent)) => None,
                 Some((to, Presence::Listens(sender))) => Some(Some((*to, sender.clone()))),
@@ -171,7 +210,7 @@ impl Network {
         // Nobody answers, so the caller waits for its own time limit.
         let Some(reached) = reached else { return std::future::pending().await };
         let Some((to, accepted)) = reached else { return Err(io::ErrorKind::ConnectionRefused.into()) };
-        let (there, back) = (self.pipe(from, to), self.pipe(to, from));
+        let (there, back) = (self.pipe(from, to, (from, to)), self.pipe(to, from, (from, to)));
         let end = |incoming: &Arc<Mutex<Pipe>>, outgoing: &Arc<Mutex<Pipe>>| End {
             network: self.clone(),
             incoming: incoming.clone(),
@@ -184,9 +223,17 @@ impl Network {
         Ok(Box::new(near))
     }
 
-    fn pipe(&self, from: usize, to: usize) -> Arc<Mutex<Pipe>> {
-        let pipe =
-            Pipe { from, to, arriving: VecDeque::new(), last: Duration::ZERO, ends: None, broken: false, reader: None };
+    fn pipe(&self, from: usize, to: usize, opened: (usize, usize)) -> Arc<Mutex<Pipe>> {
+        let pipe = Pipe {
+            from,
+            to,
+            opened,
+            arriving: VecDeque::new(),
+            last: Duration::ZERO,
+            ends: None,
+            broken: false,
+            reader: None,
+        };
         let pipe = Arc::new(Mutex::new(pipe));
         self.0.lock().pipes.push(Arc::downgrade(&pipe));
         pipe
@@ -233,7 +280,7 @@ impl AsyncRead for End {
                 if pipe.broken {
                     return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
                 }
-                let is_cut = self.network.is_cut(pipe.from, pipe.to);
+                let is_cut = self.network.is_cut(&pipe);
                 let next = pipe.arriving.front().map(|(at, _)| *at).or(pipe.ends).filter(|_| !is_cut);
                 match next {
                     Some(at) if at <= now => {

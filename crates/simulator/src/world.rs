@@ -1,6 +1,7 @@
 //! The simulated world: lets the hosts run one after the other, and makes things go wrong as planned.
 
 mod injection;
+mod lasting_breakage;
 mod service;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -162,6 +163,7 @@ impl World {
         self.run_until("the operator is done", PATIENCE, World::is_operator_done)?;
         self.run_until("all nodes are ready", PATIENCE, World::are_all_ready)?;
         self.observer.line("all nodes are ready again");
+        self.check_lasting_breakage(plan_of_run.seed)?;
         self.run_until("the clients have sent enough requests", PATIENCE, |world| {
             world.progress.operations.load(Ordering::Relaxed) >= OPERATIONS_MIN
         })?;

@@ -62,3 +62,28 @@ fn a_survivor_says_within_seconds_that_it_is_alone_and_then_refuses_at_once() {
 fn idle_shards_sleep_without_elections_and_still_replace_a_silent_leader() {
     holds("idle");
 }
+
+#[test]
+fn all_nodes_serve_once_stale_names_are_right_again() {
+    holds("stale-names");
+}
+
+#[test]
+fn a_leader_to_which_nobody_can_connect_hands_over_within_five_seconds() {
+    holds("unreachable-leader");
+}
+
+#[test]
+fn a_node_that_cannot_connect_is_not_ready_and_gets_no_shards() {
+    holds("no-way-out");
+}
+
+#[test]
+fn all_nodes_serve_despite_a_broken_link_which_the_status_names() {
+    holds("broken-link");
+}
+
+#[test]
+fn requests_go_by_way_of_a_third_node_if_no_leader_is_reached_by_all() {
+    holds("broken-links");
+}

@@ -1,6 +1,6 @@
-//! A healthy cluster of three simulated nodes with default settings, which a scenario drives step by step.
+//! A healthy cluster of simulated nodes with default settings, which a scenario drives step by step.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::randomness::Dice;
 use crate::scenario::PATIENCE;
 use crate::time;
 
-/// The ids of the nodes.
+/// The ids of the nodes, unless a scenario has more.
 pub(super) const NODES: [usize; 3] = [1, 2, 3];
 
 /// The nodes, their network, and one host for all clients. Time passes only in the methods that wait.
@@ -30,27 +30,40 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Starts the nodes, and waits until they have settled.
-    pub(super) fn start(seed: u64, observer: &Observer) -> Result<Cluster> {
+    pub(super) fn start(seed: u64, node_count: usize, observer: &Observer) -> Result<Cluster> {
+        let mut settings = Settings::defaults();
+        settings.nodes = node_count;
         let mut cluster = Cluster {
             network: Network::steady(Dice::new(seed, "network")),
             observer: observer.clone(),
-            nodes: NODES.iter().map(|id| NodeHost::new(*id, seed, Settings::defaults())).collect(),
+            nodes: (1..=node_count).map(|id| NodeHost::new(id, seed, settings.clone())).collect(),
             paused: BTreeSet::new(),
             clients: Process::start()?,
         };
         cluster.nodes.iter().for_each(|host| host.disk.make_steady());
-        cluster.start_again(&NODES)?;
+        cluster.start_again(&Vec::from_iter(cluster.ids()))?;
         Ok(cluster)
     }
 
-    /// Starts nodes that are off. Waits until all nodes are ready, and each leads a data shard.
+    fn ids(&self) -> std::ops::RangeInclusive<usize> {
+        1..=self.nodes.len()
+    }
+
+    pub(super) fn network(&self) -> &Network {
+        &self.network
+    }
+
+    /// Starts nodes that are off.
+    pub(super) fn switch_on(&mut self, ids: &[usize]) -> Result<()> {
+        ids.iter().try_for_each(|id| Ok(self.nodes[id - 1].start(&self.network)?))
+    }
+
+    /// Starts nodes that are off. Waits until all nodes are ready, and each data shard is led by another one.
     pub(super) fn start_again(&mut self, ids: &[usize]) -> Result<()> {
-        for id in ids {
-            self.nodes[id - 1].start(&self.network)?;
-        }
+        self.switch_on(ids)?;
         let has_settled = |cluster: &Cluster| {
             let leaders: BTreeSet<usize> = (1..=3).filter_map(|shard_id| cluster.leader_of(shard_id).ok()).collect();
-            leaders.len() == 3 && NODES.iter().all(|id| cluster.not_ready(*id).is_none())
+            leaders.len() == 3 && cluster.ids().all(|id| cluster.not_ready(id).is_none())
         };
         self.within(PATIENCE, "all nodes are ready, and each leads a shard", has_settled)
     }
@@ -65,9 +78,23 @@ impl Cluster {
         self.nodes[id - 1].not_ready()
     }
 
+    pub(super) fn leads(&self, id: usize, shard_id: u32) -> bool {
+        self.node(id).and_then(|node| node.replication().shard(shard_id)).is_some_and(|shard| shard.leads())
+    }
+
+    /// Returns the highest term of each shard.
+    pub(super) fn terms(&self) -> BTreeMap<u32, u64> {
+        let mut terms = BTreeMap::new();
+        for (shard_id, shard) in self.ids().filter_map(|id| self.node(id)).flat_map(|node| node.replication().shards())
+        {
+            let term = terms.entry(shard_id).or_default();
+            *term = shard.term().max(*term);
+        }
+        terms
+    }
+
     pub(super) fn leader_of(&self, shard_id: u32) -> Result<usize> {
-        let leads = |node: Arc<ClusterNode>| node.replication().shard(shard_id).is_some_and(|shard| shard.leads());
-        let leader = NODES.into_iter().find(|id| self.node(*id).is_some_and(leads));
+        let leader = self.ids().find(|id| self.leads(*id, shard_id));
         leader.with_context(|| format!("shard {shard_id} has no leader"))
     }
 
@@ -156,7 +183,7 @@ impl Cluster {
         }
         self.clients.run(now, false);
         time::set(now);
-        for id in NODES {
+        for id in self.ids() {
             match self.nodes[id - 1].started() {
                 Started::Stopped => self.kill(id, false),
                 Started::Failed(problem) => bail!("node {id} cannot go on: {problem}"),

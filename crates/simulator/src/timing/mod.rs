@@ -4,6 +4,7 @@
 //! take up to 20 ms, and computing takes no time.
 
 mod cluster;
+mod networks;
 
 use std::time::Duration;
 
@@ -58,11 +59,22 @@ pub(crate) enum Scenario {
     Minority,
     /// Nothing, for a minute.
     Idle,
+    /// The nodes' addresses lead to the wrong nodes for some seconds.
+    StaleNames,
+    /// No node can connect to a leader, which can still connect to them.
+    UnreachableLeader,
+    /// A node cannot connect to the others, which can still connect to it.
+    NoWayOut,
+    /// Two nodes do not reach each other, and both reach the third.
+    BrokenLink,
+    /// Each of five nodes has a broken link.
+    BrokenLinks,
 }
 
 /// Runs a scenario to its end.
 pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome {
-    let ended = Cluster::start(seed, observer).and_then(|cluster| {
+    let node_count = if matches!(scenario, Scenario::BrokenLinks) { 5 } else { NODES.len() };
+    let ended = Cluster::start(seed, node_count, observer).and_then(|cluster| {
         // The process ends after this run, so the nodes need not be dropped.
         let cluster = Box::leak(Box::new(cluster));
         match scenario {
@@ -75,6 +87,11 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::StopLast => stop_last(cluster),
             Scenario::Minority => minority(cluster),
             Scenario::Idle => idle(cluster),
+            Scenario::StaleNames => networks::stale_names(cluster),
+            Scenario::UnreachableLeader => networks::unreachable_leader(cluster),
+            Scenario::NoWayOut => networks::no_way_out(cluster),
+            Scenario::BrokenLink => networks::broken_link(cluster),
+            Scenario::BrokenLinks => networks::broken_links(cluster),
         }
     });
     Outcome { violation: ended.err().map(|violation| format!("{violation:#}")), ..Outcome::default() }

@@ -25,6 +25,8 @@ pub(super) enum Later {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Condition {
     Partition,
+    Firewall,
+    StaleNames,
     SlowNetwork,
     WrongClock(usize),
     FullDisk(usize),
@@ -55,6 +57,8 @@ impl World {
                 self.observer.line(&format!("ends: {condition:?}"));
                 match condition {
                     Condition::Partition => self.network.cut(BTreeSet::new()),
+                    Condition::Firewall => self.network.block(BTreeSet::new(), false),
+                    Condition::StaleNames => self.network.misdirect(false),
                     Condition::SlowNetwork => self.network.slow_down(None),
                     Condition::WrongClock(id) => self.nodes[id - 1].clock_ahead_ms.store(0, Ordering::Relaxed),
                     Condition::FullDisk(id) => self.nodes[id - 1].disk.leave_free(None),
@@ -150,6 +154,16 @@ impl World {
                 }
                 self.network.cut(cuts);
                 self.do_later(lasts, Later::End(Condition::Partition));
+                true
+            }
+            FaultKind::Firewall { breakage, rejects } => {
+                self.network.block(breakage.blocked(self.settings.nodes), rejects);
+                self.do_later(lasts, Later::End(Condition::Firewall));
+                true
+            }
+            FaultKind::StaleNames => {
+                self.network.misdirect(true);
+                self.do_later(lasts, Later::End(Condition::StaleNames));
                 true
             }
             FaultKind::SlowNetwork => {

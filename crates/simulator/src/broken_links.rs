@@ -1,0 +1,123 @@
+//! Networks that break by halves, and the check that the nodes which are still connected serve all the same.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use cirrus_machine::Connector;
+use cirrus_proto::v1::key_value_client::KeyValueClient;
+use cirrus_proto::v1::pipeline_request::Request;
+use cirrus_proto::v1::pipeline_response::Response;
+use cirrus_proto::v1::{PipelineRequest, PutRequest};
+use cirrus_server::ServerConfig;
+use cirrus_tests::node_client::NodeClient;
+use cirrus_tests::shards::keys_of_shard;
+use futures::future::try_join_all;
+use tokio::time::{Instant, timeout};
+use tonic::transport::{Channel, Endpoint};
+
+use crate::host::address;
+use crate::randomness::Dice;
+use crate::scenario::PATIENCE;
+
+/// How much later than its deadline an answer may reach the client.
+const ANSWER_DELAY_MAX: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Which connections between nodes fail. Clients reach all nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Breakage {
+    /// No node can connect to this one.
+    Incoming(usize),
+    /// This node can connect to no other.
+    Outgoing(usize),
+    /// The first node cannot connect to the second.
+    OneWay(usize, usize),
+    /// Neither node can connect to the other.
+    BothWays(usize, usize),
+}
+
+impl Breakage {
+    /// Chooses a breakage among at least two nodes.
+    pub(crate) fn draw(dice: &mut Dice, nodes: &[usize]) -> Breakage {
+        let one = dice.one_of(nodes);
+        let others: Vec<usize> = nodes.iter().copied().filter(|id| *id != one).collect();
+        let other = dice.one_of(&others);
+        let all = [
+            Breakage::Incoming(one),
+            Breakage::Outgoing(one),
+            Breakage::OneWay(one, other),
+            Breakage::BothWays(one, other),
+        ];
+        dice.one_of(&all)
+    }
+
+    /// Returns the pairs of nodes of which the first cannot connect to the second.
+    pub(crate) fn blocked(self, node_count: usize) -> BTreeSet<(usize, usize)> {
+        let others = |id| (1..=node_count).filter(move |other| *other != id);
+        match self {
+            Breakage::Incoming(id) => others(id).map(|other| (other, id)).collect(),
+            Breakage::Outgoing(id) => others(id).map(|other| (id, other)).collect(),
+            Breakage::OneWay(one, other) => BTreeSet::from([(one, other)]),
+            Breakage::BothWays(one, other) => BTreeSet::from([(one, other), (other, one)]),
+        }
+    }
+
+    /// Whether a node must still serve.
+    pub(crate) fn spares(self, id: usize) -> bool {
+        ![Breakage::Incoming(id), Breakage::Outgoing(id)].contains(&self)
+    }
+}
+
+/// Writes to every shard through each of these nodes, singly and in a pipeline, until all have succeeded. Fails if that takes longer than
+/// `bound`, or if a request is not answered by its deadline.
+pub(crate) async fn check_all_serve(connector: Connector, ids: Vec<usize>, bound: Duration) -> Result<()> {
+    let ends = Instant::now() + bound;
+    let first = *ids.first().context("no node should serve")?;
+    let status = NodeClient::with_connector(&address(first), PATIENCE, connector.clone())?.status().await?;
+    let mut writes = Vec::new();
+    for id in ids {
+        let client = KeyValueClient::new(connector.channel(&Endpoint::from_shared(format!("http://{}", address(id)))?));
+        for shard in status.shards.iter().filter(|shard| !shard.slots.is_empty()) {
+            let key = keys_of_shard(&status, shard.shard_id, "served", 1).concat();
+            let put = PutRequest { key: key.into(), value: "value".into(), ..Default::default() };
+            for is_pipelined in [false, true] {
+                let what = format!("a write to shard {} through node {id} (pipeline: {is_pipelined})", shard.shard_id);
+                writes.push(write_until(ends, client.clone(), put.clone(), is_pipelined, what));
+            }
+        }
+    }
+    try_join_all(writes).await.map(drop)
+}
+
+async fn write_until(
+    ends: Instant,
+    mut client: KeyValueClient<Channel>,
+    put: PutRequest,
+    is_pipelined: bool,
+    what: String,
+) -> Result<()> {
+    // The requests state no deadline, since gRPC's own timers would then answer for the node.
+    let answered_within = Duration::from_millis(ServerConfig::default().limits.deadline_default_ms) + ANSWER_DELAY_MAX;
+    loop {
+        let answer = timeout(answered_within, write(&mut client, put.clone(), is_pipelined)).await;
+        let answer = answer.with_context(|| format!("{what} was not answered by its deadline"))?;
+        ensure!(Instant::now() <= ends, "{what} did not succeed in time; the last answer was {answer:?}");
+        if answer.is_ok() {
+            return Ok(());
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn write(client: &mut KeyValueClient<Channel>, put: PutRequest, is_pipelined: bool) -> Result<()> {
+    if !is_pipelined {
+        return Ok(client.put(put).await.map(drop)?);
+    }
+    let request = PipelineRequest { id: 1, request: Some(Request::Put(put)) };
+    let answer = client.pipeline(futures::stream::iter([request])).await?.into_inner().message().await?;
+    match answer.and_then(|answer| answer.response) {
+        Some(Response::Put(_)) => Ok(()),
+        other => bail!("{other:?}"),
+    }
+}
