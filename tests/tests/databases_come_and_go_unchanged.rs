@@ -193,3 +193,34 @@ async fn an_import_has_what_was_committed_and_changes_no_file() -> TestResult {
     assert!(error.contains("wal.db-wal"), "{error}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_skips_nothing_and_repeats_nothing() -> TestResult {
+    let cluster = TestCluster::of_any_size().await?;
+    let (cirrus, root) = (cluster.command_line(), tempfile::tempdir()?);
+    let [migration, users, elsewhere, cut] =
+        ["1-cents.sql", "users", "elsewhere", "cut.db"].map(|name| root.path().join(name));
+    let (schema, file) = (["sql", "schema", "set", "db", "CREATE TABLE t (n)"], elsewhere.join("db.db"));
+    std::fs::create_dir(&users)?;
+    std::fs::create_dir(&elsewhere)?;
+    std::fs::write(&migration, "UPDATE t SET n = 100 * n;")?;
+    cirrus.succeeds(&schema).await?;
+    cirrus.json(&["sql", "exec", "ada/db", "INSERT INTO t VALUES (1)"]).await?;
+    cirrus.succeeds(&[&schema[..], &["--migration", path_text(&migration)?]].concat()).await?;
+    cirrus.json(&["sql", "exec", "ada/db", "UPDATE t SET n = n"]).await?;
+    let exported = cirrus.succeeds(&["sql", "export", "ada/db", path_text(&file)?]).await?;
+    assert!(exported.contains("--last-migration 1"), "{exported}");
+
+    std::os::unix::fs::symlink(&elsewhere, users.join("bob"))?;
+    std::os::unix::fs::symlink(&users, elsewhere.join("back"))?;
+    cirrus.succeeds(&["import", "databases", path_text(&users)?, "--last-migration", "1"]).await?;
+    cirrus.succeeds(&["sql", "import", "eve/db", path_text(&file)?, "--last-migration", "1"]).await?;
+    for database in ["bob/db", "eve/db"] {
+        assert_eq!(count(&cirrus, database).await?, count(&cirrus, "ada/db").await?, "{database}");
+    }
+
+    let whole = std::fs::read(&file)?;
+    std::fs::write(&cut, &whole[..whole.len() - 1])?;
+    assert!(cirrus.fails(&["sql", "import", "cut/db", path_text(&cut)?]).await?.contains("not whole pages"));
+    Ok(())
+}

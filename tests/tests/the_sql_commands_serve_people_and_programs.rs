@@ -184,7 +184,7 @@ async fn files(cirrus: &CommandLine, folder: &Path) -> TestResult {
     let imported = cirrus.succeeds(&["sql", "import", "eve/notes", &exported]).await?;
     assert!(imported.ends_with(" bytes stored\n"), "{imported}");
     let told = cirrus.json(&["sql", "export", "eve/notes", &again, "--consistency", "lease"]).await?;
-    assert_eq!(told, json!({ "file": again, "size_bytes": std::fs::metadata(&again)?.len() }));
+    assert_eq!(told, json!({ "file": again, "size_bytes": std::fs::metadata(&again)?.len(), "last_migration": null }));
     assert_eq!(all(&Connection::open(&again)?)?, rows);
     let error = cirrus.fails(&["sql", "import", "eve/notes", &exported]).await?;
     assert!(error.contains("DATABASE_EXISTS"), "{error}");

@@ -20,6 +20,7 @@ const SUFFIXES: [&str; 3] = ["", "-wal", "-journal"];
 /// The position of a byte in the file's header, and its value in WAL mode.
 const READ_VERSION_AT: usize = 19;
 const WAL_MODE: u8 = 2;
+const PAGE_SIZE_AT: usize = 16;
 
 /// The first bytes of a WAL file. The fourth tells the byte order of its checksums.
 const WAL_MAGIC: [u8; 3] = [0x37, 0x7f, 0x06];
@@ -54,7 +55,8 @@ fn read_database(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
     // Even a reader creates the two files of WAL mode if they are missing. No program shares the database in that case.
     let is_shareable = header.get(READ_VERSION_AT) != Some(&WAL_MODE) && !beside(path, "-wal").try_exists()?
         || beside(path, "-wal").try_exists()? && beside(path, "-shm").try_exists()?;
-    if header.len() > READ_VERSION_AT && is_shareable {
+    // SQLite fills a last page that is cut short with zeros, and says nothing. Without its help, the cluster refuses such a file.
+    if header.len() > READ_VERSION_AT && is_shareable && (is_whole(path, &header)? || check_no_log(path).is_err()) {
         match read_under_lock(path, bytes_max) {
             Err(error) => match error.downcast_ref().and_then(rusqlite::Error::sqlite_error_code) {
                 None => return Err(error),
@@ -66,6 +68,16 @@ fn read_database(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
         }
     }
     read_copy(path, bytes_max)
+}
+
+/// Whether a file consists of whole pages.
+fn is_whole(path: &Path, header: &[u8]) -> Result<bool> {
+    // The largest size, 65,536, is stored as 1.
+    let page_bytes = match u16::from_be_bytes([header[PAGE_SIZE_AT], header[PAGE_SIZE_AT + 1]]) {
+        1 => 1 << 16,
+        bytes => u64::from(bytes),
+    };
+    Ok(fs::metadata(path)?.len().is_multiple_of(page_bytes))
 }
 
 /// Reads the database as one of SQLite's readers, which sees a snapshot even while others write.

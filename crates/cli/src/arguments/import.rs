@@ -49,6 +49,9 @@ pub(crate) enum ImportCommand {
         /// The dbfile, if the pattern has none.
         #[arg(long, value_name = "N", default_value_t = 0)]
         dbfile: u32,
+        /// The number of the last migration that the databases have had. Only the later ones run.
+        #[arg(long, value_name = "N", default_value_t = 0)]
+        last_migration: u64,
         #[command(flatten)]
         options: ImportOptions,
     },

@@ -76,6 +76,9 @@ pub(crate) enum SqlCommand {
         #[command(flatten)]
         database: DatabaseArguments,
         file: PathBuf,
+        /// The number of the last migration that the database has had, as `cirrus sql export` prints it. Only the later ones run.
+        #[arg(long, value_name = "N", default_value_t = 0)]
+        last_migration: u64,
     },
     /// Open an interactive SQL shell with a history. Commands: .tables, .schema, .dump, .bail, .help, .quit.
     Shell {

@@ -49,6 +49,8 @@ impl Content for DatabaseFile {
 pub(super) struct DatabaseFiles {
     directory: PathBuf,
     pattern: PathPattern,
+    /// The last migration that all of them have had.
+    migration: u64,
     /// Paths relative to the directory. The last one is read next.
     paths: Vec<PathBuf>,
     files: u64,
@@ -59,17 +61,23 @@ pub(super) struct DatabaseFiles {
 
 impl DatabaseFiles {
     /// Finds the files.
-    pub(super) fn open(directory: &Path, pattern: PathPattern) -> Result<Self, String> {
+    pub(super) fn open(directory: &Path, pattern: PathPattern, migration: u64) -> Result<Self, String> {
         let (mut paths, mut others) = (Vec::new(), 0);
-        let mut folders = vec![PathBuf::new()];
-        while let Some(folder) = folders.pop() {
+        // Each folder comes with the real paths of those around it, since links may lead back to these.
+        let mut folders = vec![(PathBuf::new(), Vec::new())];
+        while let Some((folder, mut around)) = folders.pop() {
             let place = directory.join(&folder);
+            let real = fs::canonicalize(&place).map_err(|error| at(&place, error))?;
+            if around.contains(&real) {
+                continue;
+            }
+            around.push(real);
             for entry in fs::read_dir(&place).map_err(|error| at(&place, error))? {
                 let entry = entry.map_err(|error| at(&place, error))?;
                 let path = folder.join(entry.file_name());
-                // Links to directories could form a cycle, so only links to files are followed.
-                if entry.file_type().map_err(|error| at(&entry.path(), error))?.is_dir() {
-                    folders.push(path);
+                let kind = entry.file_type().map_err(|error| at(&entry.path(), error))?;
+                if kind.is_dir() || kind.is_symlink() && entry.path().is_dir() {
+                    folders.push((path, around.clone()));
                 } else if pattern.database(path.as_os_str().as_bytes()).is_some() {
                     paths.push(path);
                 } else {
@@ -83,7 +91,7 @@ impl DatabaseFiles {
         }
         paths.sort_unstable_by(|a, b| b.cmp(a));
         let files = paths.len() as u64;
-        Ok(DatabaseFiles { directory: directory.to_owned(), pattern, paths, files, number: 0, open: None })
+        Ok(DatabaseFiles { directory: directory.to_owned(), pattern, migration, paths, files, number: 0, open: None })
     }
 
     fn entry(&mut self, content: Result<DatabaseFile, String>) -> Option<Entry<DatabaseFile>> {
@@ -108,7 +116,7 @@ impl Source for DatabaseFiles {
                         let content = content.map(|pair| DatabaseFile {
                             database: SqlDatabase { user: pair.key, ..database },
                             file: pair.value,
-                            migration: 0,
+                            migration: self.migration,
                         });
                         return Ok(self.entry(content));
                     }
@@ -131,7 +139,7 @@ impl Source for DatabaseFiles {
                 let content = sqlite_file::read(&place, ENTRY_BYTES_MAX).map(|file| DatabaseFile {
                     database,
                     file,
-                    migration: 0,
+                    migration: self.migration,
                 });
                 return Ok(self.entry(content));
             }

@@ -59,9 +59,9 @@ pub(super) async fn run(global: &Global, command: ImportCommand) -> Outcome {
             let source = TokyoCabinet::open(&file).map_err(CommandError::local)?;
             import_keys(global, source, lightcloud, keys).await
         }
-        ImportCommand::Databases { directory, pattern, dbname, dbfile, options } => {
+        ImportCommand::Databases { directory, pattern, dbname, dbfile, last_migration, options } => {
             let pattern = PathPattern::parse(&pattern, dbname, dbfile).map_err(CommandError::local)?;
-            let source = DatabaseFiles::open(&directory, pattern).map_err(CommandError::local)?;
+            let source = DatabaseFiles::open(&directory, pattern, last_migration).map_err(CommandError::local)?;
             match options.dry_run {
                 true => run::run(global.output, options, source, Checks).await,
                 false => run::run(global.output, options, source, Databases::new(global.client().await?)).await,

@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 
 use crate::arguments::{Consistency, Format, Global};
 use crate::commands::Outcome;
+use crate::commands::export::file_and_migration;
 use crate::failure::CommandError;
 use crate::output::{self, cell, insert_bytes, time};
 use crate::sqlite_file;
@@ -142,9 +143,18 @@ pub(super) async fn remove(global: &Global, database: SqlDatabase) -> Outcome {
 }
 
 pub(super) async fn export(global: &Global, database: SqlDatabase, path: &Path, consistency: Consistency) -> Outcome {
-    let consistency = ReadConsistency::from(consistency).into();
-    let request = SqlExportRequest { database: Some(database), consistency };
-    let file = global.client().await?.export_database(request).await?;
+    let (client, consistency) = (global.client().await?, ReadConsistency::from(consistency));
+    let (file, last_migration) = match consistency {
+        ReadConsistency::Linearizable => {
+            let (file, migration) = file_and_migration(&client, &database, 0).await?;
+            (file, Some(migration))
+        }
+        // Only the leader tells the number, and a weaker read must work without it.
+        _ => {
+            let request = SqlExportRequest { database: Some(database), consistency: consistency.into() };
+            (client.export_database(request).await?, None)
+        }
+    };
     sqlite_file::check_no_log(path).map_err(CommandError::local)?;
     // Never overwrite a file, since it may be somebody's database.
     let written = std::fs::File::create_new(path).and_then(|mut to| {
@@ -153,15 +163,22 @@ pub(super) async fn export(global: &Global, database: SqlDatabase, path: &Path, 
     });
     written.map_err(|error| CommandError::local(format!("{}: {error}", path.display())))?;
     match global.output {
-        Format::Json => output::json(&json!({ "file": path.to_string_lossy(), "size_bytes": file.len() }))?,
-        Format::Table => output::line(format!("{} bytes in {}", file.len(), path.display()))?,
+        Format::Json => output::json(
+            &json!({ "file": path.to_string_lossy(), "size_bytes": file.len(), "last_migration": last_migration }),
+        )?,
+        Format::Table => {
+            output::line(format!("{} bytes in {}", file.len(), path.display()))?;
+            if let Some(number @ 1..) = last_migration {
+                output::line(format!("Import it with --last-migration {number}, or its migrations run again."))?;
+            }
+        }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) async fn import(global: &Global, database: SqlDatabase, path: &Path) -> Outcome {
+pub(super) async fn import(global: &Global, database: SqlDatabase, path: &Path, last_migration: u64) -> Outcome {
     let file = sqlite_file::read(path, FILE_BYTES_MAX).map_err(CommandError::local)?;
-    let answer = global.client().await?.import_database(database, file).await?;
+    let answer = global.client().await?.import_migrated_database(database, file, last_migration).await?;
     match global.output {
         Format::Json => output::json(&json!({ "size_bytes": answer.size_bytes }))?,
         Format::Table => output::line(format!("{} bytes stored", answer.size_bytes))?,

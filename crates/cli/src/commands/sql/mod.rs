@@ -52,7 +52,9 @@ pub(super) async fn run(global: &Global, command: SqlCommand) -> Outcome {
         SqlCommand::Export { database, file, consistency } => {
             databases::export(global, database.into(), &file, consistency).await
         }
-        SqlCommand::Import { database, file } => databases::import(global, database.into(), &file).await,
+        SqlCommand::Import { database, file, last_migration } => {
+            databases::import(global, database.into(), &file, last_migration).await
+        }
         SqlCommand::Shell { database } => shell::run(global, database.into()).await,
         SqlCommand::Schema(command) => schemas::run(global, command).await,
     }

@@ -139,7 +139,8 @@ impl Transactions {
                 return Err("changes() needs the statement that it counts in the same BEGIN and COMMIT".to_owned());
             }
             has_counted |= counts_changes(sql);
-            needs_rowid |= self.last_insert_rowid != 0 && calls(sql, "last_insert_rowid");
+            // A trigger or a column's default may call it, too.
+            needs_rowid |= self.last_insert_rowid != 0 && (counts_changes(sql) || calls(sql, "last_insert_rowid"));
         }
         // No statement of the script can know this name.
         let name = format!("shell_{:x}", rand::random::<u64>());
