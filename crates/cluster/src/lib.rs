@@ -39,5 +39,5 @@ pub use planning::check_zone;
 pub use requests::MigrationProgress;
 pub use routing::Queued;
 pub use routing::{Route, Routed};
-pub use security::{ClusterKeys, SecurityConfig};
+pub use security::{ClusterKeys, KeyService, SecurityConfig};
 pub use upkeep::identity::FORMAT_VERSION as DATA_FORMAT;

@@ -117,7 +117,7 @@ impl ClusterNode {
                 disk_full_in_seconds: trends.disk_full_in_seconds().unwrap_or(0),
                 shared_settings: self.config.shared_settings.iter().map(in_force).collect(),
                 not_ready: status.not_ready.clone(),
-                security_problem: self.security_problem(),
+                security_problem: self.security_warning(),
                 accepts_plain_despite_tls: self.config.security.tls.is_some() && !self.config.security.needs_tls,
                 backup_problems: self.backup_problems(),
                 foreign_node: self.replication.foreigner().unwrap_or_default(),

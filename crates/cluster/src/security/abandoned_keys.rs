@@ -15,12 +15,14 @@ use crate::node::ClusterNode;
 
 /// Stands for the node of a key that a restore has found in the archive. Its cluster may still run, so only an operator may destroy it.
 const FORMER_CLUSTER: u64 = 0;
+/// An abandoned key is looked for at one of this many checks of the node's own key. A service may charge for each attempt.
+const CHECKS_PER_ATTEMPT: u32 = 5;
 
 /// What this node has found out about abandoned keys since it started.
 #[derive(Default)]
 pub(super) struct Attempts {
-    /// With the key ring's version at the last attempt. A service may charge for each attempt, so the next one waits for another version.
-    unreachable: BTreeMap<String, u64>,
+    /// With the key ring's version at the last attempt, and the time of the next one unless another version comes first.
+    unreachable: BTreeMap<String, (u64, Instant)>,
     /// If the catalog still lists one of these, a later step has failed, and is repeated.
     reached: BTreeSet<String>,
 }
@@ -38,33 +40,31 @@ impl ClusterNode {
         abandoned.map(|(id, key)| AbandonedKey { cluster_key_id: id.clone(), node_id: key.node_id }).collect()
     }
 
-    /// Stores the id of this node's key in the catalog, in place of its keys for outdated key rings. A node that is still joining does
-    /// this later.
-    pub(super) async fn register_cluster_key(
-        &self,
-        keys: &ClusterKeys,
-        file: &KeyRingFile,
-        key_ring_version: u64,
-    ) -> Result<(), Failure> {
-        let mut listed = self.record::<StoredEncryption>()?.cluster_keys;
-        let is_listed = listed.remove(&file.cluster_key_id).is_some();
-        let own = listed.into_iter().filter(|(_, key)| key.owner == file.owner);
-        let outdated: Vec<String> =
-            own.filter(|(_, key)| key.key_ring_version < key_ring_version).map(|(id, _)| id).collect();
-        if (is_listed && outdated.is_empty()) || !self.is_registered() {
-            return Ok(());
-        }
-        // They are gone already, unless the node has lost the file that named them.
-        for id in &outdated {
-            keys.destroy(&self.config.machine.disk, id).await?;
-        }
+    /// Stores the id of this node's key in the catalog, in place of those that it has destroyed. Its other keys for outdated key rings are
+    /// abandoned: it has not found them, or has lost the file that named them. Returns false if the node is still joining.
+    pub(super) async fn register_cluster_key(&self, file: &KeyRingFile) -> Result<bool, Failure> {
+        let (node_id, key_ring_version) = (self.config.node_id, file.key_ring_version());
         let register = |record: &mut StoredEncryption| {
-            let key = StoredClusterKey { node_id: self.config.node_id, owner: file.owner.clone(), key_ring_version };
-            record.cluster_keys.retain(|id, _| !outdated.contains(id));
-            record.cluster_keys.insert(file.cluster_key_id.clone(), key);
-            Ok(())
+            let (keys, abandoned) = (&mut record.cluster_keys, StoredClusterKey { node_id, ..Default::default() });
+            keys.retain(|id, _| !file.destroyed_key_ids.contains(id));
+            keys.extend(file.missing_key_ids.iter().map(|id| (id.clone(), abandoned.clone())));
+            for (id, key) in keys.iter_mut() {
+                let is_spare = file.spares.iter().any(|spare| spare.cluster_key_id == *id);
+                if key.owner == file.owner && key.key_ring_version < key_ring_version && !is_spare {
+                    key.clone_from(&abandoned);
+                }
+            }
+            let own = StoredClusterKey { node_id, owner: file.owner.clone(), key_ring_version };
+            keys.insert(file.cluster_key_id.clone(), own);
+            Ok(true)
         };
-        self.change_record(Instant::now() + UPKEEP_BOUND, register).await.map(drop)
+        let known: StoredEncryption = self.record()?;
+        let mut wanted = known.clone();
+        register(&mut wanted)?;
+        if wanted == known || !self.is_registered() {
+            return Ok(wanted == known);
+        }
+        Ok(self.change_record(Instant::now() + UPKEEP_BOUND, register).await?.0)
     }
 
     /// Lists the keys of a former cluster with the same key ring, so that the next erasure names them.
@@ -92,14 +92,16 @@ impl ClusterNode {
     ) -> Result<(), Failure> {
         let (disk, record) = (&self.config.machine.disk, self.record::<StoredEncryption>()?);
         for AbandonedKey { cluster_key_id: id, node_id } in self.abandoned_keys(&record) {
-            if node_id == FORMER_CLUSTER || attempts.unreachable.get(&id) == Some(&record.version) {
+            let waits = |(version, next): &(u64, Instant)| *version == record.version && Instant::now() < *next;
+            if node_id == FORMER_CLUSTER || attempts.unreachable.get(&id).is_some_and(waits) {
                 continue;
             }
             if !attempts.reached.contains(&id) {
-                // Destroying also succeeds if the key is not there, but it may then still be on another machine.
-                if let Err(failure) = keys.get(disk, &id).await {
-                    tracing::info!(id, node_id, %failure, "cannot reach an abandoned cluster key");
-                    attempts.unreachable.insert(id, record.version);
+                if let Err(failure) = keys.find(disk, &id).await {
+                    let next = Instant::now() + keys.check_interval() * CHECKS_PER_ATTEMPT;
+                    if attempts.unreachable.insert(id.clone(), (record.version, next)).is_none() {
+                        tracing::info!(id, node_id, %failure, "cannot reach an abandoned cluster key");
+                    }
                     continue;
                 }
                 attempts.reached.insert(id.clone());

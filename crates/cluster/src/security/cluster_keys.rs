@@ -9,17 +9,40 @@ use cirrus_encryption::SecretKey;
 use cirrus_machine::{Disk, OpenMode, threads};
 use cirrus_proto::{Failure, from_hex, hex};
 use cirrus_storage::{create_directory, replace_file};
+use futures::future::BoxFuture;
 
 const COMMAND_BOUND: Duration = Duration::from_secs(30);
+/// The pause after a key was created in vain.
+const CREATE_BACKOFF: Duration = Duration::from_secs(5);
 const ID_BYTES_MAX: usize = 256;
 
 /// A source of cluster keys.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub enum ClusterKeys {
     /// A directory with a file for each key.
     Directory(PathBuf),
-    /// A program that talks to a key management service. Its arguments are `create`, `get ID` or `destroy ID`.
-    Command(PathBuf),
+    /// A key management service.
+    Service(Arc<dyn KeyService>),
+}
+
+/// The way to a key management service.
+pub trait KeyService: Send + Sync {
+    /// Sends `create`, `get ID` or `destroy ID`, and returns the answer (docs/security.md). A failure says nothing about the key.
+    fn request<'r>(&'r self, arguments: &'r [&'r str]) -> BoxFuture<'r, Result<String, Failure>>;
+
+    /// How often a node checks that its key still exists. A service may charge for each request.
+    fn check_interval(&self) -> Duration {
+        Duration::from_secs(60)
+    }
+}
+
+/// A program that talks to the service.
+struct KeyCommand(PathBuf);
+
+impl KeyService for KeyCommand {
+    fn request<'r>(&'r self, arguments: &'r [&'r str]) -> BoxFuture<'r, Result<String, Failure>> {
+        Box::pin(run(&self.0, arguments))
+    }
 }
 
 fn parse_key(text: &str) -> Result<SecretKey, Failure> {
@@ -71,12 +94,20 @@ async fn run(program: &PathBuf, arguments: &[&str]) -> Result<String, Failure> {
 }
 
 impl ClusterKeys {
-    /// How often a node checks that its key still exists. A service may charge for each request.
-    pub(super) fn check_interval(&self) -> Duration {
-        Duration::from_secs(if matches!(self, ClusterKeys::Directory(_)) { 2 } else { 60 })
+    /// Returns the keys of the service to which a program talks.
+    pub fn command(program: PathBuf) -> ClusterKeys {
+        ClusterKeys::Service(Arc::new(KeyCommand(program)))
     }
 
-    /// Returns a new key and its id, once the key is stored durably.
+    /// How often a node checks that its key still exists.
+    pub(super) fn check_interval(&self) -> Duration {
+        match self {
+            ClusterKeys::Directory(_) => Duration::from_secs(2),
+            ClusterKeys::Service(service) => service.check_interval(),
+        }
+    }
+
+    /// Returns a new key and its id, once the key is stored durably, and can be read again.
     pub(super) async fn create(&self, disk: &Arc<dyn Disk>) -> Result<(String, SecretKey), Failure> {
         match self {
             ClusterKeys::Directory(directory) => {
@@ -84,10 +115,21 @@ impl ClusterKeys {
                 store(disk, directory.join(format!("{id}.key")), hex(&key).into()).await?;
                 Ok((id, key))
             }
-            ClusterKeys::Command(program) => {
-                let output = run(program, &["create"]).await?;
+            ClusterKeys::Service(service) => {
+                let output = service.request(&["create"]).await?;
                 let (id, key) = output.trim().split_once(char::is_whitespace).unwrap_or_default();
-                Ok((checked_id(id)?.to_owned(), parse_key(key)?))
+                let (id, key) = (checked_id(id)?, parse_key(key)?);
+                // The earlier key is destroyed next, so a service that cannot give this one back would cost the key ring.
+                let failure = match self.get(disk, id).await {
+                    Ok(stored) if stored == key => return Ok((id.to_owned(), key)),
+                    Ok(_) => Failure::internal(format!("the key service answers `get {id}` with another key")),
+                    Err(failure) => failure,
+                };
+                if let Err(failure) = self.destroy(disk, id).await {
+                    tracing::warn!(id, %failure, "cannot destroy a cluster key that was never used");
+                }
+                tokio::time::sleep(CREATE_BACKOFF).await;
+                Err(failure)
             }
         }
     }
@@ -99,14 +141,28 @@ impl ClusterKeys {
                     on_disk(disk, directory.join(format!("{}.key", checked_id(id)?)), |disk, path| disk.read(path));
                 parse_key(&String::from_utf8_lossy(&read.await?))
             }
-            ClusterKeys::Command(program) => parse_key(&run(program, &["get", checked_id(id)?]).await?),
+            ClusterKeys::Service(service) => parse_key(&service.request(&["get", checked_id(id)?]).await?),
+        }
+    }
+
+    /// Checks that a key is within reach. Destroying also succeeds in the wrong region, or in the empty place of a mount.
+    pub(super) async fn find(&self, disk: &Arc<dyn Disk>, id: &str) -> Result<(), Failure> {
+        match self {
+            // A file that was overwritten before a crash has no key any more, and must still be removed.
+            ClusterKeys::Directory(directory) => {
+                on_disk(disk, directory.join(format!("{}.key", checked_id(id)?)), |disk, path| {
+                    disk.kind(path).map(drop)
+                })
+                .await
+            }
+            ClusterKeys::Service(_) => self.get(disk, id).await.map(drop),
         }
     }
 
     /// Destroys a key, which may be gone already.
     pub(super) async fn destroy(&self, disk: &Arc<dyn Disk>, id: &str) -> Result<(), Failure> {
         let directory = match self {
-            ClusterKeys::Command(program) => return run(program, &["destroy", checked_id(id)?]).await.map(drop),
+            ClusterKeys::Service(service) => return service.request(&["destroy", checked_id(id)?]).await.map(drop),
             ClusterKeys::Directory(directory) => directory.clone(),
         };
         let path = directory.join(format!("{}.key", checked_id(id)?));

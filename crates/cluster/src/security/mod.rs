@@ -5,7 +5,7 @@
 //! | `records` | changes a record, and asks the nodes whether the change is in force |
 //! | `access` | roles, accounts and the key for tokens |
 //! | `certificates` | invitations, issued certificates, the authority's rotation, and this node's renewal |
-//! | `cluster_keys`, `key_ring` | this node's copy of the key ring, and the keys that wrap it |
+//! | `cluster_keys`, `key_ring`, `ring_file` | this node's copy of the key ring, and the keys that wrap it |
 //! | `abandoned_keys` | the cluster keys of removed nodes and lost disks |
 //! | `erasure` | destroys users' keys |
 //! | `usage` | what users take |
@@ -17,6 +17,7 @@ mod cluster_keys;
 mod erasure;
 mod key_ring;
 mod records;
+mod ring_file;
 mod usage;
 
 use std::collections::HashMap;
@@ -32,7 +33,7 @@ use cirrus_tls::Tls;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-pub use self::cluster_keys::ClusterKeys;
+pub use self::cluster_keys::{ClusterKeys, KeyService};
 use crate::node::ClusterNode;
 
 /// How often the files are checked. A change of the catalog is noticed at once.
@@ -89,11 +90,13 @@ impl ClusterNode {
             });
         }
         if let Some((keys, path)) = self.config.security.encryption.clone() {
-            let (node, mut file) = (self.clone(), key_ring::RingFile::new(keys, path));
+            let (disk, owner) = (self.config.machine.disk.clone(), self.replication.node().incarnation.to_bytes());
+            let (node, mut file) = (self.clone(), ring_file::RingFile::new(keys, disk, path, owner));
+            let mut attempts = abandoned_keys::Attempts::default();
             self.spawn(async move {
                 loop {
                     let seen = node.catalog_next();
-                    node.pause(1, seen, node.tend_key_ring(&mut file).await).await;
+                    node.pause(1, seen, node.tend_key_ring(&mut file, &mut attempts).await).await;
                 }
             });
         }
@@ -131,6 +134,12 @@ impl ClusterNode {
         (self.config.security.needs_tls || self.config.security.encryption.is_some())
             && self.has_read_catalog()
             && self.check_feature_level(cirrus_proto::feature_level::LAYOUT).is_err()
+    }
+
+    /// Like [`ClusterNode::security_problem`], but also with what only an operator can put right.
+    pub(crate) fn security_warning(&self) -> String {
+        let both = [self.security_problem(), self.security.stored_ring.lock().warning.clone()];
+        both.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join("; ")
     }
 
     /// Returns what the node lacks before it can serve clients.

@@ -112,7 +112,7 @@ impl EncryptionSection {
         let set = |path: &PathBuf| (!path.as_os_str().is_empty()).then(|| path.clone());
         let keys = set(&self.key_dir)
             .map(ClusterKeys::Directory)
-            .or_else(|| set(&self.key_command).map(ClusterKeys::Command))?;
+            .or_else(|| set(&self.key_command).map(ClusterKeys::command))?;
         Some((keys, set(&self.key_ring).unwrap_or_else(|| data_dir.join("KEYRING"))))
     }
 }

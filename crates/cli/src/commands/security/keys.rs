@@ -26,7 +26,9 @@ fn describe_abandoned(keys: &[AbandonedKey]) -> (String, Value) {
             0 => {
                 "The cluster from whose backup this one was restored has it, and needs it as long as it runs".to_owned()
             }
-            _ => format!("Node {node_id} had it before it was removed or lost its disk, and no node can reach it"),
+            _ => format!(
+                "Node {node_id} had it, and no node can reach it. That node may be gone, or its disk for keys not mounted"
+            ),
         };
         format!(
             "\n\nTHE CLUSTER KEY {id} STILL OPENS AN OLDER KEY RING. {origin}. Destroy it, and run `cirrus key forget {id}`."
@@ -39,7 +41,7 @@ fn describe_abandoned(keys: &[AbandonedKey]) -> (String, Value) {
 fn node_object(node: &NodeSecurity) -> Value {
     json!({
         "node_id": node.node_id, "key_ring_id": node.key_ring_id, "version": node.key_ring_version,
-        "cluster_key_id": node.cluster_key_id, "problem": node.problem,
+        "cluster_key_id": node.cluster_key_id, "problem": node.problem, "warning": node.warning,
     })
 }
 
@@ -64,13 +66,13 @@ pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
     };
     let (abandoned, abandoned_keys) = describe_abandoned(&status.abandoned_keys);
     let row = |node: &NodeSecurity| {
-        let NodeSecurity { node_id, key_ring_id, key_ring_version, cluster_key_id, problem, .. } = node;
+        let NodeSecurity { node_id, key_ring_id, key_ring_version, cluster_key_id, problem, warning, .. } = node;
         [
             node_id.to_string(),
             key_ring_id.clone(),
             key_ring_version.to_string(),
             cluster_key_id.clone(),
-            on_one_line(problem),
+            on_one_line(if problem.is_empty() { warning } else { problem }),
         ]
     };
     let table = output::table_text(
@@ -87,7 +89,9 @@ pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
     let object = json!({
         "version": status.key_ring_version, "erased_users": status.erased_users, "nodes": nodes, "abandoned_keys": abandoned_keys,
     });
-    let is_current = |node: &NodeSecurity| node.key_ring_version == status.key_ring_version && node.problem.is_empty();
+    let is_current = |node: &NodeSecurity| {
+        node.key_ring_version == status.key_ring_version && node.problem.is_empty() && node.warning.is_empty()
+    };
     conclude(
         global,
         &text,
