@@ -100,6 +100,7 @@ async fn an_outage_that_outlasts_the_log_is_reported_and_a_new_backup_follows() 
         Ok(())
     })
     .await?;
+    assert!(cirrus.fails(&["backup", "create", &url]).await?.contains("check its mount"));
     assert!(!std::path::Path::new(&url).exists(), "a missing mount must not be filled");
     std::fs::rename(&away, &url)?;
     eventually("a new backup is made", async || {

@@ -1,14 +1,12 @@
 //! Manifests, and the chunks of the bases that they name.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Base, Chunk, Effect, LogCursor, Manifest, ShardBackup, StatePage, Table};
 use cirrus_proto::v1::Backup;
 use cirrus_proto::{Failure, Reason};
 
 use crate::Archive;
-use crate::log::{first_gap, segment_folder};
+use crate::listing::Listing;
 
 pub(crate) const BACKUPS: &str = "backups";
 pub(crate) const BASES: &str = "bases";
@@ -28,9 +26,20 @@ pub(crate) fn backup_of_chunk(name: &str) -> Option<u64> {
     name.rsplit_once('/')?.1.split_once('-')?.0.parse().ok()
 }
 
-/// Returns the place in a shard's log at which a backup ends.
+/// Returns the place up to which a backup needs a shard's log.
 pub fn end_of(shard: &ShardBackup) -> LogCursor {
     shard.log.and_then(|log| log.end).unwrap_or_default()
+}
+
+/// Returns the place in a shard's log up to which a backup includes everything. All changes after the backup's time come after it.
+pub fn included_by(shard: &ShardBackup) -> LogCursor {
+    shard.included.unwrap_or_else(|| end_of(shard))
+}
+
+/// Returns the earliest moment for which a restore may begin at a backup. That is the backup's own time, unless a clock has gone back
+/// before it was made, so that it includes changes with later times.
+pub(crate) fn usable_from_ms(manifest: &Manifest) -> u64 {
+    manifest.shards.iter().map(|shard| included_by(shard).clock_ms).fold(manifest.at_ms, u64::max)
 }
 
 /// Returns a shard's base, and the cursor from which the log completes it. The cursor has the slots that the shard had in the backup.
@@ -68,24 +77,27 @@ impl Archive {
         Ok((intact, damaged))
     }
 
-    /// Returns the newest backup up to a time. If all are later, returns the oldest one, and if there is none, `None`.
+    /// Returns the newest intact backup up to a time. If all are later, returns the oldest one, and if there is none, `None`.
     pub async fn nearest_manifest(&self, at_ms: u64) -> Result<Option<Manifest>, Failure> {
-        let mut nearest: Option<Manifest> = None;
+        let (mut oldest, mut damage) = (None, None);
         for number in self.backup_numbers().await?.into_iter().rev() {
-            if nearest.as_ref().is_some_and(|found| found.at_ms <= at_ms) {
-                break;
+            match self.read_if_present::<Manifest>(&manifest_name(number)).await {
+                Ok(Some(manifest)) if usable_from_ms(&manifest) <= at_ms => return Ok(Some(manifest)),
+                // An earlier backup and the log lead to the same moments.
+                Err(failure) if failure.reason == Reason::ArchiveDamaged => damage = Some(failure),
+                other => oldest = other?.or(oldest),
             }
-            nearest = self.read_if_present(&manifest_name(number)).await?.or(nearest);
         }
-        Ok(nearest)
+        damage.map_or(Ok(oldest), Err)
     }
 
     /// Returns the newest backup up to a time. Fails with HISTORY_PURGED if there is none.
     pub async fn manifest_until(&self, at_ms: u64) -> Result<Manifest, Failure> {
         let text = match self.nearest_manifest(at_ms).await? {
-            Some(manifest) if manifest.at_ms <= at_ms => return Ok(manifest),
+            Some(manifest) if usable_from_ms(&manifest) <= at_ms => return Ok(manifest),
             Some(oldest) => {
-                let (asked, first) = (cirrus_proto::time_with_ms(at_ms), cirrus_proto::time_with_ms(oldest.at_ms));
+                let (asked, first) =
+                    (cirrus_proto::time_with_ms(at_ms), cirrus_proto::time_with_ms(usable_from_ms(&oldest)));
                 format!("{asked} is before the oldest backup at {}, which is of {first}", self.url())
             }
             None => format!("{} has no complete backup", self.url()),
@@ -95,30 +107,8 @@ impl Archive {
 
     /// Completes a backup. Fails with ARCHIVE_DAMAGED if a file that it needs is missing. Fills in the manifest's `bytes`.
     pub async fn write_manifest(&self, manifest: &mut Manifest) -> Result<(), Failure> {
-        manifest.bytes = 0;
-        for shard in &manifest.shards {
-            manifest.bytes += self.check_complete(shard).await?;
-        }
+        manifest.bytes = Listing::new(self).check_complete(manifest).await?;
         self.write(&manifest_name(manifest.number), manifest.clone()).await.map(drop)
-    }
-
-    /// Checks that all files for a shard's part of a backup exist, and returns their size.
-    pub(crate) async fn check_complete(&self, shard: &ShardBackup) -> Result<u64, Failure> {
-        let ((base, start), end) = (base_of(shard), end_of(shard));
-        let listed = self.list(&format!("{BASES}/{}", end.shard_id)).await?;
-        let sizes: BTreeMap<String, u64> = listed.into_iter().map(|file| (file.name, file.bytes)).collect();
-        if let Some(name) =
-            base.chunks.iter().map(|chunk| chunk_name(&base, chunk)).find(|name| !sizes.contains_key(name))
-        {
-            return Err(self.damaged(&name, "is missing"));
-        }
-        let segments = self.segments(end.shard_id).await?;
-        if let Some(index) = first_gap(&segments, start.index, end.index) {
-            return Err(self.damaged(&segment_folder(end.shard_id), format!("lacks the file with entry {index}")));
-        }
-        let needed =
-            segments.iter().filter(|segment| segment.last_index > start.index && segment.after_index < end.index);
-        Ok(needed.map(|segment| segment.bytes).chain(base.chunks.iter().map(|chunk| chunk.bytes)).sum())
     }
 
     /// Writes consecutive pairs of one table as a chunk of a base, and returns the chunk's description.

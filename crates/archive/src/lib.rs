@@ -13,6 +13,7 @@
 //! Invariants:
 //! - A file appears completely or not at all. Its checksum covers its name and all its bytes.
 //! - A backup exists once its manifest does, which is written after all files that it needs, and is deleted before them.
+//! - What is offered to people comes from one walk through the files (`restorable`), which takes the way that a restore takes.
 //! - Segments hold only committed entries. Two segments may overlap, and then agree. Readers take each entry once.
 //!
 //! `cirrus-cluster` decides what to write (`backup/`), and restores from these files (`history/`).
@@ -20,18 +21,21 @@
 mod backups;
 mod directory;
 mod format;
+mod listing;
 mod location;
 mod log;
 mod prune;
+mod restorable;
 mod store;
 #[cfg(test)]
 mod tests;
 mod verify;
 
-pub use backups::{base_of, end_of};
+pub use backups::{base_of, end_of, included_by};
 pub use format::fuzz_file;
 pub use location::normal_url;
 pub use log::{ArchivedLog, SEGMENT_BYTES, SegmentName, small_end};
 pub use prune::Pruned;
-pub use store::Archive;
+pub use restorable::{Restorable, Span};
+pub use store::{Archive, Stores};
 pub use verify::Verified;

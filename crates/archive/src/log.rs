@@ -57,7 +57,7 @@ impl SegmentName {
 
 /// Returns the segments that continue the log after an index without a gap. Of overlapping ones, it prefers the one that reaches
 /// furthest. `segments` must be sorted.
-fn continuation(segments: &[SegmentName], after_index: u64) -> impl Iterator<Item = SegmentName> {
+pub(crate) fn continuation(segments: &[SegmentName], after_index: u64) -> impl Iterator<Item = SegmentName> {
     let mut index = after_index;
     std::iter::from_fn(move || {
         let later = &segments[segments.partition_point(|segment| segment.last_index <= index)..];
@@ -165,11 +165,14 @@ impl ArchivedLog {
             let paths: Vec<String> = next.iter().map(SegmentName::path).collect();
             let reading = paths.iter().map(|path| self.archive.read_if_present::<LogSegment>(path));
             let mut read = LogSegment::empty_at(cursor);
-            futures::future::try_join_all(reading)
-                .await?
-                .into_iter()
-                .map_while(|found| found)
-                .for_each(|found| read.append(found));
+            for found in futures::future::join_all(reading).await {
+                match found {
+                    Ok(Some(found)) => read.append(found),
+                    Err(failure) if read.last_index == cursor.index => return Err(failure),
+                    // The reader may not need the next file.
+                    _ => break,
+                }
+            }
             if read.last_index > cursor.index {
                 return Ok(Some(read));
             }

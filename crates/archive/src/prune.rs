@@ -8,8 +8,9 @@ use cirrus_proto::v1::Retention;
 use cirrus_proto::v1::retention::Rule;
 
 use crate::backups::{BASES, backup_of_chunk, chunk_name, manifest_name};
+use crate::listing::Listing;
 use crate::log::LOG;
-use crate::{Archive, SegmentName, base_of};
+use crate::{Archive, ArchivedLog, SegmentName, base_of, end_of};
 
 /// What was deleted.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -47,15 +48,13 @@ impl Archive {
         let (manifests, damaged) = self.manifests().await?;
         let Some(newest) = manifests.last() else { return Ok(Pruned::default()) };
         // The archive's own time counts, so that a wrong clock here, or a cluster that has been gone for long, costs no backup.
-        let end_ms = self.required_end().await?.shards.values().map(|end| end.until_ms).min().unwrap_or(0);
+        let end_ms = self.required_end().await?.reached_ms();
         let (old, kept) = manifests.split_at(oldest_kept(&manifests, keep, end_ms));
         if let Some(number) = damaged.last().filter(|number| **number > newest.number) {
             return Err(self.damaged(&manifest_name(*number), "is damaged: make a new backup before you prune"));
         }
         // An old backup must not give way to one that cannot be restored.
-        for shard in &kept[0].shards {
-            self.check_complete(shard).await?;
-        }
+        Listing::new(self).check_complete(&kept[0]).await?;
         let (mut chunks, mut needed_after) = (BTreeSet::new(), BTreeMap::new());
         for (manifest, is_oldest) in kept.iter().zip(std::iter::once(true).chain(std::iter::repeat(false))) {
             for (base, start) in manifest.shards.iter().map(base_of) {
@@ -78,6 +77,9 @@ impl Archive {
                 }
             }
         }
+        if let Some(oldest) = old.first() {
+            self.read_log_between(oldest, &kept[0]).await?;
+        }
         let is_unneeded =
             |name: SegmentName| needed_after.get(&name.shard_id).is_some_and(|after| name.last_index <= *after);
         let segments = self.list(LOG).await?.into_iter();
@@ -95,5 +97,20 @@ impl Archive {
             self.delete(&files.into_iter().map(|file| file.name).collect::<Vec<_>>()).await?;
         }
         Ok(pruned)
+    }
+
+    /// Reads the segments that a backup needs, and an older one does not.
+    async fn read_log_between(&self, older: &Manifest, newer: &Manifest) -> Result<(), Failure> {
+        let mut log = ArchivedLog::new(self.clone());
+        for shard in &newer.shards {
+            let shared = older.shards.iter().find(|before| before.base == shard.base);
+            let mut cursor = shared.map_or(base_of(shard).1, end_of);
+            while cursor.index < end_of(shard).index
+                && let Some(segment) = log.read(&cursor, 0).await?
+            {
+                cursor.finish(&segment);
+            }
+        }
+        Ok(())
     }
 }

@@ -30,6 +30,29 @@ pub struct Archive {
     url: Arc<str>,
     store: Arc<dyn ObjectStore>,
     root: Path,
+    is_directory: bool,
+}
+
+/// Where archives are. By default, a URL says so itself.
+#[derive(Clone, Default)]
+pub struct Stores(Option<Arc<dyn ObjectStore>>);
+
+impl Stores {
+    /// Makes every URL lead into one store. This is for the simulator.
+    pub fn simulated(store: Arc<dyn ObjectStore>) -> Stores {
+        Stores(Some(store))
+    }
+
+    /// Prepares access to a URL, which need not exist yet. Fails with INVALID_FIELD if it is malformed.
+    pub async fn open(&self, url: &str) -> Result<Archive, Failure> {
+        let url: Arc<str> = location::normal_url(url)?.into();
+        if let Some(store) = self.0.clone() {
+            return Ok(Archive { root: Path::from(&*url), url, store, is_directory: false });
+        }
+        let opening = threads::spawn_blocking(move || location::open(&url).map(|opened| (url, opened)));
+        let (url, (store, root)) = opening.await.map_err(Failure::internal)??;
+        Ok(Archive { is_directory: url.starts_with('/'), url, store, root })
+    }
 }
 
 /// A file in a listing.
@@ -40,12 +63,9 @@ pub(crate) struct Listed {
 }
 
 impl Archive {
-    /// Prepares access to a URL, which need not exist yet. Fails with INVALID_FIELD if it is malformed.
+    /// Like [`Stores::open`], in the store that the URL names.
     pub async fn open(url: &str) -> Result<Archive, Failure> {
-        let url: Arc<str> = location::normal_url(url)?.into();
-        let opening = threads::spawn_blocking(move || location::open(&url).map(|opened| (url, opened)));
-        let (url, (store, root)) = opening.await.map_err(Failure::internal)??;
-        Ok(Archive { url, store, root })
+        Stores::default().open(url).await
     }
 
     /// Returns the URL in its normal form.
@@ -79,11 +99,16 @@ impl Archive {
         if self.marker().await?.is_some_and(|marker| marker.archive_id == archive_id) {
             return Ok(());
         }
+        Err(self.not_found())
+    }
+
+    /// Returns the failure for a place that should be this cluster's archive, and is not.
+    pub fn not_found(&self) -> Failure {
         let text = format!(
-            "{} lacks this cluster's file {MARKER}. All nodes must share the directory: check its mount. Only if it was really emptied, use `cirrus backup create`",
+            "{} lacks this cluster's file {MARKER}. All nodes must share the directory: check its mount. Only if it was really emptied, use `cirrus backup create --full`",
             self.url
         );
-        Err(Failure::new(Reason::ArchiveUnavailable, text))
+        Failure::new(Reason::ArchiveUnavailable, text)
     }
 
     /// Returns how far the log is archived; `None` before the first entries are.
@@ -141,7 +166,7 @@ impl Archive {
             threads::spawn_blocking(move || format::encode(&own_name, &message)).await.map_err(Failure::internal)?;
         let bytes = file.len() as u64;
         // Only the marker's write may create the directory.
-        if self.url.starts_with('/') && name != MARKER {
+        if self.is_directory && name != MARKER {
             let (url, name) = (self.url.clone(), name.to_owned());
             self.bounded(async move {
                 let written = threads::spawn_blocking(move || directory::write(&url, &name, &file)).await?;

@@ -3,10 +3,10 @@
 
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::*;
-use cirrus_proto::v1::Retention;
 use cirrus_proto::v1::retention::Rule;
+use cirrus_proto::v1::{Retention, SlotRange};
 
-use crate::{Archive, ArchivedLog};
+use crate::{Archive, ArchivedLog, Span};
 
 async fn new_archive() -> (tempfile::TempDir, Archive) {
     let directory = tempfile::tempdir().unwrap();
@@ -24,7 +24,22 @@ fn segment(after_index: u64, last_index: u64) -> LogSegment {
 }
 
 fn cursor(index: u64) -> LogCursor {
-    LogCursor { shard_id: 1, index, ..Default::default() }
+    LogCursor { shard_id: 1, index, slots: Some(SlotRange::ALL), ..Default::default() }
+}
+
+fn reached(index: u64) -> ShardEnd {
+    ShardEnd { index, until_ms: 10 * index, slots: None }
+}
+
+/// Records that shards 1, 2, and so on are archived up to these entries.
+async fn write_end(archive: &Archive, indexes: &[u64], gaps: Vec<ArchiveGap>) {
+    let shards = (1..).zip(indexes.iter().copied().map(reached)).collect();
+    archive.write_end(ArchiveEnd { shards, gaps, until_ms: 0 }).await.unwrap();
+}
+
+async fn spans(archive: &Archive) -> Vec<(u64, u64)> {
+    let restorable = archive.restorable(&archive.manifests().await.unwrap().0).await.unwrap();
+    restorable.spans.into_iter().map(|Span { from_ms, until_ms }| (from_ms, until_ms)).collect()
 }
 
 async fn read_all(log: &mut ArchivedLog, after: u64, since_ms: u64) -> Result<Vec<u64>, Reason> {
@@ -41,10 +56,9 @@ async fn back_up(archive: &Archive, number: u64, (start, last): (u64, u64), auto
     let mut base = Base { backup_number: number, start: Some(cursor(start)), ..Default::default() };
     let chunk = archive.write_chunk(&base, Table::Data, StatePage::default()).await.unwrap();
     base.chunks.push(chunk);
-    let end = ShardEnd { index: last, until_ms: 10 * last };
-    archive.write_end(ArchiveEnd { shards: [(1, end)].into(), gaps: vec![] }).await.unwrap();
+    write_end(archive, &[last], vec![]).await;
     let log = ArchivedLogProgress { end: Some(cursor(last)), ..Default::default() };
-    let shards = vec![ShardBackup { base: Some(base), log: Some(log) }];
+    let shards = vec![ShardBackup { base: Some(base), log: Some(log), included: None }];
     archive
         .write_manifest(&mut Manifest { number, at_ms: 10 * last, automatic, shards, ..Default::default() })
         .await
@@ -108,10 +122,7 @@ async fn every_missing_segment_is_found() {
     }
     back_up(&archive, 1, (0, 1), false).await;
     back_up(&archive, 2, (3, 4), false).await;
-    archive
-        .write_end(ArchiveEnd { shards: [(1, ShardEnd { index: 6, until_ms: 60 })].into(), gaps: vec![] })
-        .await
-        .unwrap();
+    write_end(&archive, &[6], vec![]).await;
     for name in names {
         assert_eq!(archive.verify(|_, _| {}).await.unwrap().damage, [""; 0]);
         archive.delete(&[name.path()]).await.unwrap();
@@ -119,6 +130,70 @@ async fn every_missing_segment_is_found() {
         assert!(damage.len() == 1 && damage[0].ends_with(&format!("entry {}", name.last_index)), "{damage:?}");
         archive.write_segment(segment(name.after_index, name.last_index)).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn the_log_of_a_shard_that_was_split_off_after_the_backup_is_checked() {
+    let (_directory, archive) = new_archive().await;
+    archive.write_segment(segment(0, 2)).await.unwrap();
+    back_up(&archive, 1, (0, 2), false).await;
+    let mut parents = segment(2, 9);
+    let split = parents.entries[1].proposal.as_mut().unwrap();
+    split.own_slots = Some(OwnSlots { first: 0, last: 99, shard_count: 2, has_leftovers: true });
+    split.new_shard_head = Some(Effect::default());
+    archive.write_segment(parents).await.unwrap();
+    let childs = archive.write_segment(LogSegment { shard_id: 2, ..segment(4, 8) }).await.unwrap();
+    write_end(&archive, &[9, 8], vec![]).await;
+    assert_eq!((spans(&archive).await, archive.verify(|_, _| {}).await.unwrap().damage), (vec![(20, 80)], vec![]));
+    archive.delete(&[childs.path()]).await.unwrap();
+    let damage = archive.verify(|_, _| {}).await.unwrap().damage;
+    assert!(damage.len() == 1 && damage[0].ends_with("log/2 lacks the file with entry 5"), "{damage:?}");
+    assert_eq!(spans(&archive).await, [(20, 39)], "the moments before the split are left");
+}
+
+#[tokio::test]
+async fn nothing_after_a_gap_is_offered_until_the_next_backup() {
+    let (_directory, archive) = new_archive().await;
+    for (after, last) in [(0, 2), (2, 4), (7, 9)] {
+        archive.write_segment(segment(after, last)).await.unwrap();
+    }
+    let gaps = vec![ArchiveGap { shard_id: 1, before: Some(reached(4)), last_index: 7 }];
+    back_up(&archive, 1, (0, 2), false).await;
+    write_end(&archive, &[9], gaps.clone()).await;
+    let verified = archive.verify(|_, _| {}).await.unwrap();
+    assert!(verified.damage.is_empty() && verified.interruption.is_some(), "{verified:?}");
+    assert_eq!(spans(&archive).await, [(20, 40)]);
+    back_up(&archive, 2, (7, 8), true).await;
+    write_end(&archive, &[9], gaps).await;
+    let verified = archive.verify(|_, _| {}).await.unwrap();
+    assert_eq!((verified.gaps.len(), verified.interruption), (1, None));
+    assert_eq!(spans(&archive).await, [(20, 40), (80, 90)]);
+}
+
+#[tokio::test]
+async fn a_damaged_segment_costs_no_backup_that_does_not_need_it() {
+    let (directory, archive) = new_archive().await;
+    archive.write_segment(segment(0, 2)).await.unwrap();
+    back_up(&archive, 1, (0, 2), false).await;
+    let later = archive.write_segment(segment(2, 4)).await.unwrap();
+    back_up(&archive, 2, (1, 4), false).await;
+    std::fs::write(directory.path().join("a b").join(later.path()), "damaged").unwrap();
+    let first = ArchivedLog::new(archive.clone()).read(&cursor(0), 0).await.unwrap().unwrap();
+    assert_eq!(first.last_index, 2);
+    let refusal = archive.prune(Retention { rule: Some(Rule::Backups(1)) }, false).await.unwrap_err();
+    assert_eq!((refusal.reason, archive.backup_numbers().await.unwrap()), (Reason::ArchiveDamaged, vec![1, 2]));
+}
+
+#[tokio::test]
+async fn a_backup_from_a_late_clock_is_not_used_for_moments_before_its_changes() {
+    let (_directory, archive) = new_archive().await;
+    archive.write_segment(segment(0, 9)).await.unwrap();
+    back_up(&archive, 1, (0, 2), false).await;
+    back_up(&archive, 2, (3, 9), false).await;
+    let mut late = Manifest { at_ms: 30, ..archive.manifest(2).await.unwrap() };
+    late.shards[0].included = Some(LogCursor { clock_ms: 90, ..cursor(9) });
+    archive.write_manifest(&mut late).await.unwrap();
+    assert_eq!(archive.manifest_until(50).await.unwrap().number, 1);
 }
 
 #[tokio::test]

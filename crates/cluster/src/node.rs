@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use cirrus_archive::Stores;
 use cirrus_evaluator::catalog::{self, CATALOG_SHARD, KnownNode};
 use cirrus_evaluator::{Evaluators, LogSettings, SuspensionSettings};
 use cirrus_machine::Machine;
@@ -34,6 +35,8 @@ pub struct NodeConfig {
     pub node_id: u64,
     /// The machine on which the node runs.
     pub machine: Machine,
+    /// Where archives are.
+    pub stores: Stores,
     /// Directory for all of the node's data.
     pub data_dir: PathBuf,
     /// gRPC address at which others reach this node, in the form host:port.

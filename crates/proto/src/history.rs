@@ -111,6 +111,13 @@ impl Failure {
 }
 
 impl ArchiveEnd {
+    /// Returns the time that every shard has reached.
+    pub fn reached_ms(&self) -> u64 {
+        // Earlier programs did not record it.
+        let of_shards = || self.shards.values().map(|end| end.until_ms).min().unwrap_or(0);
+        if self.until_ms == 0 { of_shards() } else { self.until_ms }
+    }
+
     /// Returns how far the archive reached before the gap at which a reader has arrived, if it has arrived at one.
     pub fn before_gap(&self, shard_id: u32, index: u64) -> Option<ShardEnd> {
         let is_at = |gap: &&ArchiveGap| {

@@ -213,6 +213,7 @@ pub(crate) fn node_config(
     http_address: String,
 ) -> NodeConfig {
     NodeConfig {
+        stores: Default::default(),
         node_id: config.node_id.unwrap_or(1),
         expected_nodes: config.expect,
         closed: config.node_id.is_none(),

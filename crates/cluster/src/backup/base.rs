@@ -116,6 +116,6 @@ async fn copy(
         let bytes_per_second = node.layout().setting(&BACKUP_MIB_PER_SECOND) << 20;
         tokio::time::sleep_until(began + Duration::from_secs_f64(read_bytes as f64 / bytes_per_second as f64)).await;
     }
-    archiver.copied.lock().insert(shard.id());
+    archiver.awaited.lock().insert(shard.id());
     Ok(())
 }

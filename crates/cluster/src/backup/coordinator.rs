@@ -7,13 +7,13 @@ use std::time::Duration;
 use cirrus_archive::end_of;
 use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_proto::internal::v1::history_request::Kind;
-use cirrus_proto::internal::v1::{
-    ArchiveEnd, ArchiveGap, BackupTarget, Manifest, RunningBackup, ShardArchiving, ShardBackup, ShardEnd,
-};
+use cirrus_proto::internal::v1::{BackupTarget, Manifest, RunningBackup, ShardArchiving, ShardBackup};
 use cirrus_proto::settings::ARCHIVE_INTERVAL_MS;
 use cirrus_proto::{Failure, Reason, ShardMap};
 use tokio::time::Instant;
 
+use super::coverage::Coverage;
+use super::cut::Cut;
 use super::requests::begin_backup;
 use super::{Archiver, base};
 use crate::history::replicas::REQUEST_BOUND;
@@ -23,7 +23,6 @@ use crate::node::ClusterNode;
 const TICK: Duration = Duration::from_millis(200);
 const QUIET_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_BOUND: Duration = Duration::from_secs(2);
-const GAPS_KEPT: usize = 1024;
 pub(super) const RECENT_KEPT: usize = 8;
 
 /// What the nodes report about one URL.
@@ -31,22 +30,26 @@ pub(super) const RECENT_KEPT: usize = 8;
 pub(super) struct Reports {
     pub(super) shards: BTreeMap<u32, ShardArchiving>,
     pub(super) problems: Vec<String>,
+    /// The latest moment that can be restored, if the catalog's leader knows one.
+    pub(super) restorable_until_ms: Option<u64>,
 }
 
-pub(super) fn until_ms(report: &ShardArchiving) -> u64 {
+fn until_ms(report: &ShardArchiving) -> u64 {
     report.backup.as_ref().and_then(|backup| backup.log).map_or(0, |log| log.until_ms)
 }
 
 impl ClusterNode {
     /// Asks all nodes. Leaves out those that do not answer.
-    pub(super) async fn archiving_reports(&self, archive_id: u64, with_bases: bool) -> Reports {
-        let mut all = Reports::default();
-        for (node_id, answer) in self.ask_all(Kind::DescribeArchiving(with_bases), Instant::now() + REPORT_BOUND).await
-        {
+    pub(super) async fn archiving_reports(&self, archive_id: u64, is_completing: bool) -> Reports {
+        let (mut all, deadline) = (Reports::default(), Instant::now() + REPORT_BOUND);
+        for (node_id, answer) in self.ask_all(Kind::DescribeArchiving(is_completing), deadline).await {
             for report in
                 answer.into_iter().flat_map(|answer| answer.archiving).filter(|report| report.archive_id == archive_id)
             {
                 all.problems.extend(report.problems.iter().map(|problem| format!("node {node_id}: {problem}")));
+                // If a deposed leader still reports, either of the two may be the one that has noticed a loss.
+                let until = Some(report.restorable_until_ms).filter(|until_ms| *until_ms > 0);
+                all.restorable_until_ms = all.restorable_until_ms.into_iter().chain(until).min();
                 for shard in report.shards {
                     let known = all
                         .shards
@@ -76,14 +79,23 @@ impl Reports {
     }
 }
 
+/// What the catalog's leader knows about one URL. The next leader begins anew.
+struct Coordinator<'c> {
+    node: &'c ClusterNode,
+    archiver: &'c Archiver,
+    coverage: Coverage,
+    /// The moment of the running backup, once all shards have been ready for it.
+    cut: Option<Cut>,
+}
+
 pub(super) async fn run(node: Arc<ClusterNode>, archiver: Arc<Archiver>) {
-    // The file END as this leader has last read or written it, and when.
-    let (mut end, mut due_at) = (None, Instant::now());
+    let (mut coordinator, mut due_at) = (None, Instant::now());
     loop {
         tokio::time::sleep(TICK).await;
         let leads = node.replication.shard(CATALOG_SHARD).is_some_and(|shard| shard.leads());
         let Some(target) = node.target_of(&archiver).filter(|_| leads) else {
-            end = None;
+            coordinator = None;
+            *archiver.restorable.lock() = Default::default();
             archiver.note_outcome("recording the archive's progress", Ok(()));
             archiver.note_outcome("pruning", Ok(()));
             continue;
@@ -91,133 +103,109 @@ pub(super) async fn run(node: Arc<ClusterNode>, archiver: Arc<Archiver>) {
         if target.running.is_some() || Instant::now() >= due_at {
             due_at =
                 Instant::now() + QUIET_INTERVAL.min(Duration::from_millis(node.layout().setting(&ARCHIVE_INTERVAL_MS)));
-            let outcome = coordinate(&node, &archiver, &target, &mut end).await;
+            let new = || Coordinator { node: &node, archiver: &archiver, coverage: Coverage::default(), cut: None };
+            let outcome = coordinator.get_or_insert_with(new).coordinate(&target).await;
             archiver.note_outcome("recording the archive's progress", outcome);
         }
     }
 }
 
-async fn coordinate(
-    node: &ClusterNode,
-    archiver: &Archiver,
-    target: &BackupTarget,
-    end: &mut Option<(ArchiveEnd, Instant)>,
-) -> Result<(), Failure> {
-    let mut reports = node.archiving_reports(target.archive_id, false).await;
-    let mut parts = reports.parts_of(target.last_number).filter(|_| target.running.is_some());
-    if parts.is_some() {
-        reports = node.archiving_reports(target.archive_id, true).await;
-        parts = reports.parts_of(target.last_number);
-    }
-    let interval = Duration::from_millis(node.layout().setting(&ARCHIVE_INTERVAL_MS));
-    record_end(archiver, &reports, end, if parts.is_some() { Duration::ZERO } else { interval }).await?;
-    if let Some(parts) = parts {
-        return complete(node, archiver, target, parts).await;
-    }
-    let every_ms = target.schedule.map_or(0, |schedule| schedule.every_ms);
-    let is_scheduled = every_ms > 0 && node.now_ms() >= target.last_begun_at_ms.saturating_add(every_ms);
-    let lacks_base = reports.shards.values().any(|shard| shard.needs_base) && node.layout().planned_splits.is_empty();
-    if target.running.is_none() && (is_scheduled || lacks_base) {
-        begin_next(node, target, RunningBackup { full: false, automatic: !is_scheduled }).await?;
-    }
-    Ok(())
-}
-
-/// Writes the file END if a shard has archived entries, or if the file is older than `age_max`. Its figures never go back.
-async fn record_end(
-    archiver: &Archiver,
-    reports: &Reports,
-    known: &mut Option<(ArchiveEnd, Instant)>,
-    age_max: Duration,
-) -> Result<(), Failure> {
-    let mut end = match known {
-        Some((end, _)) => end.clone(),
-        None => match archiver.checked().await?.end().await {
-            // The reports replace a damaged file.
-            Err(failure) if failure.reason == Reason::ArchiveDamaged => ArchiveEnd::default(),
-            other => other?.unwrap_or_default(),
-        },
-    };
-    let mut is_due = known.as_ref().is_none_or(|(_, written)| written.elapsed() >= age_max);
-    for (shard_id, report) in &reports.shards {
-        let log = report.backup.as_ref().and_then(|backup| backup.log).unwrap_or_default();
-        let before = end.shards.get(shard_id).copied().filter(|known| known.index < log.unbroken_after);
-        end.gaps.extend(before.map(|_| ArchiveGap { shard_id: *shard_id, before, last_index: log.unbroken_after }));
-        end.gaps.drain(..end.gaps.len().saturating_sub(GAPS_KEPT));
-        let (shard, index) = (end.shards.entry(*shard_id).or_default(), log.end.unwrap_or_default().index);
-        is_due |= index > shard.index;
-        *shard = ShardEnd { index: shard.index.max(index), until_ms: shard.until_ms.max(until_ms(report)) };
-    }
-    if is_due {
-        archiver.checked().await?.write_end(end.clone()).await?;
-        *known = Some((end, Instant::now()));
-    }
-    Ok(())
-}
-
-/// Begins the backup after the target's last one, unless somebody else has.
-async fn begin_next(node: &ClusterNode, seen: &BackupTarget, running: RunningBackup) -> Result<(), Failure> {
-    let (seen, now_ms) = (seen.clone(), node.now_ms());
-    node.change_layout(false, Instant::now() + REQUEST_BOUND, move |draft| {
-        let targets = draft.layout.backups_mut().targets.iter_mut();
-        let event =
-            targets.into_iter().find(|target| **target == seen).map(|target| begin_backup(target, running, now_ms));
-        draft.events.extend(event);
-        Ok(())
-    })
-    .await
-}
-
-async fn complete(
-    node: &ClusterNode,
-    archiver: &Archiver,
-    target: &BackupTarget,
-    shards: Vec<ShardBackup>,
-) -> Result<(), Failure> {
-    let archive = archiver.checked().await?;
-    let (archive_id, number, running) = (target.archive_id, target.last_number, target.running.unwrap_or_default());
-    let earlier = match archive.backup_numbers().await?.into_iter().rfind(|earlier| *earlier < number) {
-        // The earlier manifest only serves a figure for people, so damage to it must not stop new backups.
-        Some(earlier) => archive.manifest(earlier).await.unwrap_or_default(),
-        None => Manifest::default(),
-    };
-    let at_ms = shards
-        .iter()
-        .map(|shard| shard.log.unwrap_or_default().until_ms.max(end_of(shard).clock_ms))
-        .max()
-        .unwrap_or(0);
-    let new_bytes = shards.iter().map(|shard| new_bytes(shard, number, &earlier)).sum();
-    let mut manifest = Manifest { number, at_ms, automatic: running.automatic, shards, bytes: 0, new_bytes };
-    match archive.write_manifest(&mut manifest).await {
-        Err(failure) if failure.reason == Reason::ArchiveDamaged => {
-            tracing::warn!(%failure, "a file that the backup needs was deleted, so all data is copied again");
-            return begin_next(node, target, RunningBackup { full: true, ..running }).await;
+impl Coordinator<'_> {
+    async fn coordinate(&mut self, target: &BackupTarget) -> Result<(), Failure> {
+        let (node, number) = (self.node, target.last_number);
+        let mut reports = node.archiving_reports(target.archive_id, false).await;
+        let mut complete = None;
+        if target.running.is_some() && reports.parts_of(number).is_some() {
+            reports = node.archiving_reports(target.archive_id, true).await;
+            complete = reports.parts_of(number).and_then(|parts| {
+                let cut = self.cut.take().filter(|cut| cut.fits(number, &parts, node.now_ms()));
+                self.cut.insert(cut.unwrap_or_else(|| Cut::new(number, &parts, node.now_ms()))).manifest(parts)
+            });
         }
-        other => other?,
+        let interval = Duration::from_millis(node.layout().setting(&ARCHIVE_INTERVAL_MS));
+        let age_max = if complete.is_some() { Duration::ZERO } else { interval };
+        self.coverage.record(self.archiver, &reports.shards, age_max, node.now_ms()).await?;
+        if let Some(manifest) = complete {
+            return self.complete(target, manifest).await;
+        }
+        self.coverage.audit_if_due(self.archiver).await?;
+        let every_ms = target.schedule.map_or(0, |schedule| schedule.every_ms);
+        let is_scheduled = every_ms > 0 && node.now_ms() >= target.last_begun_at_ms.saturating_add(every_ms);
+        // Until a new shard has a copy, a restore reaches it through its parent's log. So one backup after several splits is enough.
+        let lacks_base =
+            reports.shards.values().any(|shard| shard.needs_base) && node.layout().planned_splits.is_empty();
+        let remedy = self.coverage.remedy();
+        if target.running.is_none() && (is_scheduled || lacks_base || remedy.is_some()) {
+            let full = remedy.is_some_and(|remedy| remedy.full);
+            self.begin_next(target, RunningBackup { full, automatic: !is_scheduled }).await?;
+        }
+        Ok(())
     }
-    let summary = archive.summary(&manifest);
-    node.change_layout(false, Instant::now() + REQUEST_BOUND, move |draft| {
-        let backups = draft.layout.backups_mut();
-        let is_it = |target: &&mut BackupTarget| {
-            (target.archive_id, target.last_number) == (archive_id, number) && target.running.is_some()
+
+    /// Begins the backup after the target's last one, unless somebody else has.
+    async fn begin_next(&self, seen: &BackupTarget, running: RunningBackup) -> Result<(), Failure> {
+        let (seen, now_ms) = (seen.clone(), self.node.now_ms());
+        self.node
+            .change_layout(false, Instant::now() + REQUEST_BOUND, move |draft| {
+                let target = draft.layout.backups_mut().targets.iter_mut().find(|target| **target == seen);
+                let event = target.map(|target| begin_backup(target, running, now_ms));
+                draft.events.extend(event);
+                Ok(())
+            })
+            .await
+    }
+
+    async fn complete(&mut self, target: &BackupTarget, mut manifest: Manifest) -> Result<(), Failure> {
+        let archive = self.archiver.checked().await?;
+        let (archive_id, number, running) = (target.archive_id, target.last_number, target.running.unwrap_or_default());
+        let numbers = archive.backup_numbers().await?;
+        // An earlier attempt may have written the manifest. Its moment has been offered since, so a later one must not replace it.
+        if numbers.contains(&number) {
+            match archive.manifest(number).await {
+                Err(failure) if failure.reason == Reason::ArchiveDamaged => {}
+                written => manifest = written?,
+            }
+        }
+        let earlier = match numbers.into_iter().rfind(|earlier| *earlier < number) {
+            // The earlier manifest only serves a figure for people, so damage to it must not stop new backups.
+            Some(earlier) => archive.manifest(earlier).await.unwrap_or_default(),
+            None => Manifest::default(),
         };
-        let Some(target) = backups.targets.iter_mut().find(is_it) else { return Ok(()) };
-        (target.running, target.last_completed_at_ms) = (None, at_ms);
-        backups.targets.retain(|target| target.is_archive || target.running.is_some());
-        backups.recent.push(summary.clone());
-        backups.recent.drain(..backups.recent.len().saturating_sub(RECENT_KEPT));
-        draft.events.push(format!("backup {number} to {} is complete", summary.url));
+        manifest.automatic = running.automatic;
+        manifest.new_bytes = manifest.shards.iter().map(|shard| new_bytes(shard, number, &earlier)).sum();
+        match archive.write_manifest(&mut manifest).await {
+            Err(failure) if failure.reason == Reason::ArchiveDamaged => {
+                tracing::warn!(%failure, "a file that the backup needs was deleted, so all data is copied again");
+                return self.begin_next(target, RunningBackup { full: true, ..running }).await;
+            }
+            other => other?,
+        }
+        self.coverage.audit(self.archiver).await?;
+        let (summary, at_ms) = (archive.summary(&manifest), manifest.at_ms);
+        self.node
+            .change_layout(false, Instant::now() + REQUEST_BOUND, move |draft| {
+                let backups = draft.layout.backups_mut();
+                let is_it = |target: &&mut BackupTarget| {
+                    (target.archive_id, target.last_number) == (archive_id, number) && target.running.is_some()
+                };
+                let Some(target) = backups.targets.iter_mut().find(is_it) else { return Ok(()) };
+                (target.running, target.last_completed_at_ms) = (None, at_ms);
+                backups.targets.retain(|target| target.is_archive || target.running.is_some());
+                backups.recent.push(summary.clone());
+                backups.recent.drain(..backups.recent.len().saturating_sub(RECENT_KEPT));
+                draft.events.push(format!("backup {number} to {} is complete", summary.url));
+                Ok(())
+            })
+            .await?;
+        let pruning = async {
+            let Some(keep) = target.schedule.and_then(|schedule| schedule.keep) else { return Ok(()) };
+            let pruned = archive.prune(keep, false).await?;
+            tracing::info!(backups = ?pruned.backups, files = pruned.files, "pruned the archive");
+            Ok(())
+        };
+        self.archiver.note_outcome("pruning", pruning.await);
         Ok(())
-    })
-    .await?;
-    let pruning = async {
-        let Some(keep) = target.schedule.and_then(|schedule| schedule.keep) else { return Ok(()) };
-        let pruned = archive.prune(keep, false).await?;
-        tracing::info!(backups = ?pruned.backups, files = pruned.files, "pruned the archive");
-        Ok(())
-    };
-    archiver.note_outcome("pruning", pruning.await);
-    Ok(())
+    }
 }
 
 /// Returns the size of a shard's files that the earlier backup did not need.

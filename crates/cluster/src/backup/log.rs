@@ -72,12 +72,12 @@ pub(super) async fn run(node: Arc<ClusterNode>, archiver: Arc<Archiver>) {
             layout_version: layout.version,
             archive: OnceCell::new(),
         };
-        let (copied, now) = (std::mem::take(&mut *archiver.copied.lock()), Instant::now());
+        let (awaited, now) = (std::mem::take(&mut *archiver.awaited.lock()), Instant::now());
         let mut due = Vec::new();
         for (shard, led) in shards.values().zip(states.values_mut()) {
             if led.due_at.is_none_or(|at| at <= now)
                 || led.backup_number != target.last_number
-                || copied.contains(&shard.id())
+                || awaited.contains(&shard.id())
             {
                 (led.due_at, led.backup_number) =
                     (Some(now + Duration::from_millis(layout.setting(&ARCHIVE_INTERVAL_MS))), target.last_number);
@@ -125,7 +125,7 @@ impl Round<'_> {
             None => self.begin(shard, 0).await?,
         };
         let first_report =
-            ShardArchiving { backup: Some(ShardBackup { base: None, log: Some(log) }), ..Default::default() };
+            ShardArchiving { backup: Some(ShardBackup { log: Some(log), ..Default::default() }), ..Default::default() };
         self.archiver.shards.lock().entry(shard.id()).or_insert(first_report);
         let base_index = base.as_ref().map_or(0, |base| base.last_index);
         while let Some(mut cursor) = log.end.filter(|end| end.index < last_index) {
@@ -155,8 +155,16 @@ impl Round<'_> {
             let until_ms = if cursor.index >= last_index { until_ms } else { log.until_ms };
             log = ArchivedLogProgress { end: Some(cursor), bytes: log.bytes + bytes, until_ms, ..log };
             note(shard, log.archive_id, Some(Note::Log(log))).await?;
-            if let Some(written) = written {
-                archive.merge_small(&mut led.small_segments, written).await?;
+            let Some(written) = written else { continue };
+            match archive.merge_small(&mut led.small_segments, written).await {
+                // No restore gets past that file, so the log is as broken as by a gap.
+                Err(failure) if failure.reason == Reason::ArchiveDamaged => {
+                    tracing::error!(%failure, "the archive has a damaged file; a new backup follows");
+                    metrics::counter!("cirrus_archive_gaps_total").increment(1);
+                    log = self.begin(shard, log.bytes).await?;
+                    break;
+                }
+                other => other?,
             }
         }
         self.report(shard, ArchivedLogProgress { until_ms, ..log }, base);
@@ -252,7 +260,7 @@ impl Round<'_> {
             needs_base: !base.as_ref().is_some_and(base::is_complete),
             copied_bytes,
             total_bytes: copied_bytes.max(sizes.disk_bytes + sizes.memory_bytes),
-            backup: Some(ShardBackup { base, log: Some(log) }),
+            backup: Some(ShardBackup { base, log: Some(log), included: None }),
         };
         self.archiver.shards.lock().insert(shard.id(), report);
     }

@@ -6,12 +6,14 @@
 //! | --- | --- | --- |
 //! | `log` | each shard's leader | writes the shard's new log entries every few seconds |
 //! | `base` | each shard's leader | while a backup is running, copies the shard's state, unless an earlier copy will do |
-//! | `coordinator` | the catalog's leader | records how far the archive reaches, begins backups that are due, and completes them |
+//! | `coordinator` | the catalog's leader | begins backups that are due, and completes them at one moment (`cut`); records what can be restored (`coverage`) |
 //!
 //! Progress is stored in the shards (`cirrus_engine::archiving`) and in the layout, so any later leader goes on where the last one stopped.
 
 mod base;
 mod coordinator;
+mod coverage;
+mod cut;
 mod log;
 mod requests;
 
@@ -19,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_archive::Archive;
+use cirrus_archive::{Archive, Stores};
 use cirrus_engine::archiving;
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::command::Kind;
@@ -27,7 +29,7 @@ use cirrus_proto::internal::v1::note_archive::Note;
 use cirrus_proto::internal::v1::{
     ArchivedLogProgress, ArchivingReport, BackupTarget, Base, Command, NoteArchive, ShardArchiving,
 };
-use cirrus_proto::{Advice, Failure, Reason};
+use cirrus_proto::{Advice, Failure, Reason, time_with_ms};
 use cirrus_replication::{Shard, StateView};
 use metrics::Unit;
 use parking_lot::Mutex;
@@ -35,6 +37,7 @@ use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use self::coverage::Restorable;
 pub(crate) use self::requests::TARGETS_MAX;
 use crate::history::replicas::REQUEST_BOUND;
 use crate::node::ClusterNode;
@@ -49,11 +52,14 @@ const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct Archiver {
     archive_id: u64,
     url: String,
+    stores: Stores,
     archive: OnceCell<Archive>,
     /// The progress of the shards that this node leads.
     shards: Mutex<BTreeMap<u32, ShardArchiving>>,
-    /// The shards whose bases have just been completed.
-    copied: Mutex<BTreeSet<u32>>,
+    /// The shards for whose logs a backup waits, so that they should not wait for their interval.
+    awaited: Mutex<BTreeSet<u32>>,
+    /// Only known on the catalog's leader.
+    restorable: Mutex<Restorable>,
     /// The last problem of each loop.
     problems: Mutex<BTreeMap<&'static str, String>>,
 }
@@ -61,7 +67,7 @@ pub(crate) struct Archiver {
 impl Archiver {
     /// Returns the archive, after checking that this node sees it.
     pub(crate) async fn checked(&self) -> Result<Archive, Failure> {
-        let archive = self.archive.get_or_try_init(|| Archive::open(&self.url)).await?;
+        let archive = self.archive.get_or_try_init(|| self.stores.open(&self.url)).await?;
         archive.check_is(self.archive_id).await?;
         Ok(archive.clone())
     }
@@ -83,6 +89,15 @@ impl Archiver {
             }
             Err(failure) => tracing::debug!(%failure, "{work} is put off"),
         }
+    }
+
+    /// Returns what keeps the archive from having the present.
+    fn problems(&self) -> BTreeSet<String> {
+        let Restorable { until_ms, interruption } = self.restorable.lock().clone();
+        let after = if until_ms == 0 { String::new() } else { format!(" after {}", time_with_ms(until_ms)) };
+        let interruption =
+            interruption.map(|why| format!("nothing{after} can be restored until the next backup is complete: {why}"));
+        self.problems.lock().values().cloned().chain(interruption).collect()
     }
 
     /// Returns how far a shard's log is archived, and its newest base.
@@ -110,9 +125,11 @@ impl ClusterNode {
         let new = || Archiver {
             archive_id: target.archive_id,
             url: target.url.clone(),
+            stores: self.config.stores.clone(),
             archive: OnceCell::new(),
             shards: Mutex::default(),
-            copied: Mutex::default(),
+            awaited: Mutex::default(),
+            restorable: Mutex::default(),
             problems: Mutex::default(),
         };
         self.archivers.lock().entry((target.archive_id, target.url.clone())).or_insert_with(|| Arc::new(new())).clone()
@@ -127,7 +144,7 @@ impl ClusterNode {
         self.replication.shards().into_iter().filter(|(_, shard)| shard.leads()).collect()
     }
 
-    pub(crate) fn describe_archiving(&self, with_bases: bool) -> Vec<ArchivingReport> {
+    pub(crate) fn describe_archiving(&self, is_completing: bool) -> Vec<ArchivingReport> {
         let (archivers, led) = (self.archivers.lock().clone(), self.led_shards());
         let report = |archiver: Arc<Archiver>| {
             let mut shards = archiver.shards.lock().clone();
@@ -135,12 +152,14 @@ impl ClusterNode {
             shards
                 .values_mut()
                 .flat_map(|shard| &mut shard.backup)
-                .for_each(|backup| drop(backup.base.take_if(|_| !with_bases)));
-            let problems: BTreeSet<String> = archiver.problems.lock().values().cloned().collect();
+                .for_each(|backup| drop(backup.base.take_if(|_| !is_completing)));
+            archiver.awaited.lock().extend(shards.keys().filter(|_| is_completing));
+            let restorable_until_ms = archiver.restorable.lock().until_ms;
             ArchivingReport {
                 archive_id: archiver.archive_id,
                 shards: shards.into_values().collect(),
-                problems: Vec::from_iter(problems),
+                problems: Vec::from_iter(archiver.problems()),
+                restorable_until_ms,
             }
         };
         archivers.into_values().map(report).collect()
@@ -148,11 +167,7 @@ impl ClusterNode {
 
     /// Returns what keeps this node from writing backups.
     pub(crate) fn backup_problems(&self) -> Vec<String> {
-        self.archivers
-            .lock()
-            .values()
-            .filter_map(|archiver| archiver.problems.lock().values().next().cloned())
-            .collect()
+        self.archivers.lock().values().filter_map(|archiver| archiver.problems().pop_first()).collect()
     }
 }
 
@@ -243,7 +258,10 @@ fn record_metrics(node: &ClusterNode, archive: Option<&BackupTarget>) {
         |at_ms: Option<u64>| at_ms.map_or(0, |at_ms| node.now_ms().saturating_sub(at_ms)) as f64 / 1000.0;
     let until_ms = archive.and_then(|target| {
         let archiver = node.archiver(target);
-        archiver.shards.lock().values().filter_map(|shard| shard.backup.as_ref()?.log).map(|log| log.until_ms).min()
+        let Restorable { until_ms, interruption } = archiver.restorable.lock().clone();
+        let interrupted = interruption.map(|_| until_ms.max(target.last_completed_at_ms));
+        let shards = archiver.shards.lock();
+        shards.values().filter_map(|shard| shard.backup.as_ref()?.log).map(|log| log.until_ms).chain(interrupted).min()
     });
     let backed_up_ms = archive
         .map(|target| Some(target.last_completed_at_ms).filter(|at_ms| *at_ms > 0).unwrap_or(target.last_begun_at_ms));

@@ -1,7 +1,7 @@
 //! Operators' requests to begin, schedule, watch and stop backups.
 
-use cirrus_archive::{Archive, normal_url};
-use cirrus_proto::internal::v1::{ArchiveMarker, BackupTarget, RunningBackup, StoredLayout};
+use cirrus_archive::normal_url;
+use cirrus_proto::internal::v1::{ArchiveMarker, BackupTarget, RunningBackup, StoredBackups, StoredLayout};
 use cirrus_proto::v1::retention::Rule;
 use cirrus_proto::v1::{
     BackupTargetStatus, CreateBackupRequest, CreateBackupResponse, GetBackupStatusRequest, GetBackupStatusResponse,
@@ -10,7 +10,6 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, Reason};
 use tokio::time::Instant;
 
-use super::coordinator::until_ms;
 use crate::node::ClusterNode;
 
 /// The archive, and one URL for a single backup.
@@ -25,7 +24,7 @@ fn refused(text: impl Into<String>) -> Failure {
 pub(super) fn begin_backup(target: &mut BackupTarget, running: RunningBackup, now_ms: u64) -> String {
     (target.last_number, target.last_begun_at_ms, target.running) =
         (target.last_number.saturating_add(1), now_ms, Some(running));
-    let why = if running.automatic { ", since a shard has no copy there" } else { "" };
+    let why = if running.automatic { ", after a split, a gap or lost files" } else { "" };
     format!("backup {} to {} has begun{why}", target.last_number, target.url)
 }
 
@@ -59,11 +58,12 @@ impl ClusterNode {
         self.check_open(None)?;
         is_archive(&self.layout(), &url, once)?;
         let silent = |_| Failure::new(Reason::ArchiveUnavailable, format!("{url} does not answer"));
-        let (archive_id, last_number) = tokio::time::timeout_at(deadline, self.claim(&url)).await.map_err(silent)??;
+        let (archive_id, last_number) =
+            tokio::time::timeout_at(deadline, self.claim(&url, full)).await.map_err(silent)??;
         let now_ms = self.now_ms();
         self.change_layout(false, deadline, move |draft| {
             let is_archive = is_archive(&draft.layout, &url, once)?;
-            let targets = &mut draft.layout.backups_mut().targets;
+            let StoredBackups { targets, recent, .. } = draft.layout.backups_mut();
             if let Some(other) = targets.iter().find(|target| target.archive_id == archive_id && target.url != url) {
                 return Err(refused(format!(
                     "{url} is a copy of {}, or the same place, and the cluster writes there",
@@ -79,6 +79,7 @@ impl ClusterNode {
             let known = if known.archive_id == archive_id {
                 known
             } else {
+                recent.retain(|backup| backup.url != url || backup.number <= last_number);
                 BackupTarget { schedule: known.schedule, ..Default::default() }
             };
             let mut target = BackupTarget { archive_id, url: url.clone(), is_archive, ..known };
@@ -97,8 +98,8 @@ impl ClusterNode {
     }
 
     /// Makes a place this cluster's, unless it is already. Returns the archive's id, and the number of its last backup.
-    async fn claim(&self, url: &str) -> Result<(u64, u64), Failure> {
-        let (archive, layout) = (Archive::open(url).await?, self.layout());
+    async fn claim(&self, url: &str, may_be_emptied: bool) -> Result<(u64, u64), Failure> {
+        let (archive, layout) = (self.config.stores.open(url).await?, self.layout());
         let (cluster_id, (history_id, recoveries)) =
             (self.member_of()?.cluster_id.clone(), self.history_id_and_recoveries()?);
         // Reading a place that hangs blocks a thread, even after the request has ended. So the task keeps its turn until then.
@@ -116,6 +117,10 @@ impl ClusterNode {
                 "{url} has the history of another cluster with the same id and certificates: choose an empty place"
             ))),
             Some(found) => Ok((found.archive_id, archive.backup_numbers().await?.last().copied().unwrap_or(0))),
+            // Most likely, a share is not mounted, and the backup would go to the node's own disk.
+            None if !may_be_emptied && layout.backup_targets().iter().any(|target| target.url == url) => {
+                Err(archive.not_found())
+            }
             None => {
                 let origin = layout.backups.as_ref().and_then(|backups| backups.origin.clone());
                 let marker = ArchiveMarker {
@@ -145,16 +150,14 @@ impl ClusterNode {
         for target in backups.targets {
             let reports = self.archiving_reports(target.archive_id, false).await;
             let (shards, running) = (reports.shards.values(), target.running.map_or(0, |_| target.last_number));
-            let is_known = reports.shards.len() > self.shard_count() as usize;
             targets.push(BackupTargetStatus {
                 running,
                 copied_bytes: shards.clone().filter(|_| running != 0).map(|shard| shard.copied_bytes).sum(),
                 total_bytes: shards
-                    .clone()
                     .filter(|_| running != 0)
                     .map(|shard| shard.total_bytes.max(shard.copied_bytes))
                     .sum(),
-                archived_until_ms: shards.filter(|_| is_known).map(until_ms).min().unwrap_or(0),
+                archived_until_ms: reports.restorable_until_ms.unwrap_or(0),
                 url: target.url,
                 is_archive: target.is_archive,
                 schedule: target.schedule,

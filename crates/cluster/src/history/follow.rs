@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_archive::end_of;
+use cirrus_archive::included_by;
 use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{Blank, LogCursor, LogSegment, LoggedProposal};
 use cirrus_proto::v1::follow_request::Start;
@@ -124,7 +124,7 @@ impl ClusterNode {
                 let ends = manifest
                     .shards
                     .iter()
-                    .map(end_of)
+                    .map(included_by)
                     .map(|end| LogCursor { clock_ms: end.clock_ms.max(manifest.at_ms), ..end });
                 (ends.filter(|end| end.slots.is_some_and(is_wanted)).collect(), manifest.at_ms < since_ms)
             }

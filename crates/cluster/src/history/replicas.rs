@@ -75,7 +75,7 @@ impl ClusterNode {
                 answer.page = Some(self.in_turn(read_page(shard.clone(), request)).await?.0);
                 answer.position = Some(self.with_slots(shard.position()));
             }
-            Kind::DescribeArchiving(with_bases) => answer.archiving = self.describe_archiving(with_bases),
+            Kind::DescribeArchiving(is_completing) => answer.archiving = self.describe_archiving(is_completing),
             Kind::DescribeNode(_) => {
                 let layout = self.layout();
                 (answer.recoveries, answer.restore_token) = (layout.recoveries(), layout.restore_token());

@@ -88,7 +88,7 @@ impl ClusterNode {
         let with_cause =
             |failure: Failure| Failure { message: self.security_not_ready().unwrap_or(failure.message), ..failure };
         self.evaluators.rights().keys().ring().map_err(with_cause)?;
-        let plan = RestorePlan::new(&request).await?;
+        let plan = RestorePlan::new(&self.config.stores, &request).await?;
         let token = self.close_for_restore().await?;
         let loaded = tokio::select! {
             loaded = self.load(&plan, token, progress) => loaded,

@@ -1,6 +1,6 @@
 //! Chooses the backup with which a restore begins, and the place at which it stops in each shard's log.
 
-use cirrus_archive::{Archive, ArchivedLog, end_of};
+use cirrus_archive::{Archive, ArchivedLog, Stores, end_of, included_by};
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{ArchiveEnd, LogCursor, Manifest};
 use cirrus_proto::v1::restore_request::Until;
@@ -23,8 +23,8 @@ enum Stop {
 }
 
 impl RestorePlan {
-    pub(super) async fn new(request: &RestoreRequest) -> Result<RestorePlan, Failure> {
-        let archive = Archive::open(&request.url).await?;
+    pub(super) async fn new(stores: &Stores, request: &RestoreRequest) -> Result<RestorePlan, Failure> {
+        let archive = stores.open(&request.url).await?;
         let cluster_id = archive.required_marker().await?.cluster_id;
         let (number, numbers) = (request.backup_number, archive.backup_numbers().await?);
         if number != 0 && !numbers.contains(&number) {
@@ -43,8 +43,14 @@ impl RestorePlan {
             let problem = format!("backup {number} is of {}, which is after that moment", time_with_ms(manifest.at_ms));
             return Err(Failure::invalid_field("backup_number", problem));
         }
+        // A backup has all that its own moment needs. Those of earlier programs did not, and have no `included`.
+        let is_complete = manifest.shards.iter().all(|shard| shard.included.is_some());
+        let stop = match stop {
+            Stop::At(moment) if moment == Moment::at(manifest.at_ms) && is_complete => Stop::AtBackup,
+            other => other,
+        };
         let end = if let Stop::AtBackup = stop { ArchiveEnd::default() } else { archive.required_end().await? };
-        let until_ms = end.shards.values().map(|end| end.until_ms).min().unwrap_or(0).max(manifest.at_ms);
+        let until_ms = end.reached_ms().max(manifest.at_ms);
         if matches!(stop, Stop::At(Moment { at_ms, before: None }) if at_ms > until_ms) {
             return Err(not_reached(&archive, until_ms));
         }
@@ -63,10 +69,11 @@ impl RestorePlan {
 
     /// Returns a test for the commands of one shard that the restore includes.
     pub(super) fn includes(&self, shard_id: u32) -> impl Fn(&LoggedCommand<'_>) -> bool + use<> {
-        let (stop, backup_end) = (self.stop, self.backup_end(shard_id));
+        let (stop, at_ms, backup_end) = (self.stop, self.manifest.at_ms, self.backup_end(shard_id));
+        let included = self.manifest.shards.iter().map(included_by).find(|included| included.shard_id == shard_id);
         move |command| match stop {
-            _ if command.address.index <= backup_end => true,
-            Stop::AtBackup => false,
+            _ if included.is_some_and(|included| command.address.index <= included.index) => true,
+            Stop::AtBackup => command.address.index <= backup_end && command.at_ms <= at_ms,
             Stop::At(moment) => moment.includes(command),
             Stop::AtArchiveEnd => true,
         }
@@ -120,7 +127,7 @@ async fn moment_before(archive: &Archive, id: &RequestId) -> Result<Moment, Fail
     cirrus_engine::sessions::check_request_id(id)?;
     let mut searched: Vec<LogCursor> = Vec::new();
     for manifest in archive.manifests().await?.0.into_iter().rev().collect::<Vec<_>>() {
-        let starts: Vec<LogCursor> = manifest.shards.iter().map(end_of).collect();
+        let starts: Vec<LogCursor> = manifest.shards.iter().map(included_by).collect();
         let (mut cursors, mut log) = (starts.clone(), ArchivedLog::new(archive.clone()));
         while let Some(mut cursor) = cursors.pop() {
             let last_index =

@@ -1,6 +1,6 @@
 //! `cirrus backup list`, `verify` and `prune`. They work on the files themselves, so they also work when the cluster is gone.
 
-use cirrus_archive::{Archive, Pruned, Verified};
+use cirrus_archive::{Archive, Pruned, Restorable, Span, Verified};
 use cirrus_client::v1::Retention;
 use cirrus_proto::counted;
 use serde_json::{Value, json};
@@ -19,9 +19,7 @@ pub(super) async fn list(global: &Global, url: &str) -> Outcome {
         .iter()
         .for_each(|number| output::explain(format!("Backup {number} is damaged: see `cirrus backup verify`.")));
     let backups: Vec<_> = manifests.iter().map(|manifest| archive.summary(manifest)).collect();
-    let end_ms = archive.end().await?.and_then(|end| end.shards.values().map(|shard| shard.until_ms).min());
-    let span =
-        backups.first().zip(backups.last()).map(|(first, last)| (first.at_ms, last.at_ms.max(end_ms.unwrap_or(0))));
+    let Restorable { spans, interruption, .. } = archive.restorable(&manifests).await?;
     let mut table = output::table(["BACKUP", "AS OF", "SIZE", "NEW", "SHARDS", "MADE"]);
     for backup in &backups {
         let made = if backup.automatic { "after a split or gap" } else { "as requested" };
@@ -34,32 +32,40 @@ pub(super) async fn list(global: &Global, url: &str) -> Outcome {
             made.to_owned(),
         ]);
     }
-    let text = match span {
-        None => format!("{url} has no complete backup."),
-        Some((from_ms, until_ms)) => format!(
-            "{}\n\nThe history of cluster {} reaches from {} to {}.",
-            output::table_text(&table),
-            on_one_line(&cluster_id),
-            time_with_ms(from_ms),
-            time_with_ms(until_ms)
-        ),
+    let span_text = |span: &Span| format!("from {} to {}", time_with_ms(span.from_ms), time_with_ms(span.until_ms));
+    let reach = match spans.iter().map(span_text).collect::<Vec<_>>().join(", and ") {
+        none if none.is_empty() => "cannot be restored".to_owned(),
+        some => format!("reaches {some}"),
     };
+    let mut text = match backups.is_empty() {
+        true => format!("{url} has no complete backup."),
+        false => {
+            format!("{}\n\nThe history of cluster {} {reach}.", output::table_text(&table), on_one_line(&cluster_id))
+        }
+    };
+    text.extend(interruption.iter().map(|why| format!("\nNothing later can be restored: {}.", on_one_line(why))));
     let object = json!({
         "cluster_id": cluster_id,
         "backups": backups.iter().map(object).collect::<Value>(),
-        "from_ms": span.map(|span| span.0),
-        "until_ms": span.map(|span| span.1),
+        "spans": spans.iter().map(|span| json!({ "from_ms": span.from_ms, "until_ms": span.until_ms })).collect::<Value>(),
+        // These name the last span, so that every moment between them can be restored.
+        "from_ms": spans.last().map(|span| span.from_ms),
+        "until_ms": spans.last().map(|span| span.until_ms),
+        "interruption": interruption,
     });
     conclude(global, &text, &object)
 }
 
 pub(super) async fn verify(global: &Global, url: &str) -> Outcome {
-    let Verified { backups, files, bytes, damage, gaps } = Archive::open(url).await?.verify(progress_bar()).await?;
+    let Verified { backups, files, bytes, damage, gaps, interruption } =
+        Archive::open(url).await?.verify(progress_bar()).await?;
     if global.output == Format::Json {
-        output::json(&json!({ "backups": backups, "files": files, "bytes": bytes, "damage": damage, "gaps": gaps }))?;
+        output::json(
+            &json!({ "backups": backups, "files": files, "bytes": bytes, "damage": damage, "gaps": gaps, "interruption": interruption }),
+        )?;
     } else {
         damage.iter().chain(&gaps).try_for_each(|finding| output::line(on_one_line(finding)))?;
-        let verdict = if damage.is_empty() { ": no damage" } else { "" };
+        let verdict = if damage.is_empty() && interruption.is_none() { ": no damage" } else { "" };
         output::line(format!(
             "Checked {} and {} with {}{verdict}.",
             counted(backups.len(), "backup"),
@@ -74,6 +80,13 @@ pub(super) async fn verify(global: &Global, url: &str) -> Outcome {
             Err(CommandError::local(format!("{url} is damaged. {remedy}")).into_answer())
         }
         (true, true) => Err(CommandError::local(format!("{url} has no complete backup")).into_answer()),
+        (true, false) if interruption.is_some() => {
+            let text = format!(
+                "{url} has a gap after its last backup, so only the moments that `cirrus backup list` names can be restored. If the \
+                 cluster still runs, it makes a new backup"
+            );
+            Err(CommandError::local(text).into_answer())
+        }
         (true, false) => Ok(std::process::ExitCode::SUCCESS),
     }
 }
