@@ -35,7 +35,7 @@ async fn whatever_a_node_is_told() -> TestResult {
 
     for catalog_index in [1_000_000, u64::MAX] {
         for kind in [
-            Kind::RequireCatalog(RequireCatalog { security: false, catalog_index, slots: None }),
+            Kind::RequireCatalog(RequireCatalog { catalog_index, ..Default::default() }),
             Kind::RunSchedule(RunSchedule { name: "none".to_owned(), catalog_index, forget: true, slots: None }),
         ] {
             let refused = execute(&node.address, 1, kind).await.unwrap_err();
@@ -45,8 +45,7 @@ async fn whatever_a_node_is_told() -> TestResult {
         assert_eq!(node.call("library.f", key, &[]).await?, b"ran", "after index {catalog_index}");
     }
     // The leader accepts an index that the catalog has already reached.
-    execute(&node.address, 1, Kind::RequireCatalog(RequireCatalog { security: false, catalog_index: 1, slots: None }))
-        .await?;
+    execute(&node.address, 1, Kind::RequireCatalog(RequireCatalog { catalog_index: 1, ..Default::default() })).await?;
     assert_eq!(node.call("library.f", key, &[]).await?, b"ran");
     Ok(())
 }

@@ -36,6 +36,7 @@ mod bounds;
 mod commands;
 pub mod effect;
 mod encoding;
+pub mod erasures;
 mod evaluate;
 mod expiry;
 mod head;

@@ -121,6 +121,11 @@ impl<'v> Transaction<'v> {
         self.head.security_index = self.head.security_index.max(catalog_index);
     }
 
+    /// Forgets what the shard has required, since the catalog has lost these entries.
+    pub fn require_nothing(&mut self) {
+        (self.head.catalog_index, self.head.security_index) = (0, 0);
+    }
+
     /// Like [`Self::read`], but ignores the transaction's own writes.
     pub fn read_before(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Failure> {
         Ok(self.view.get(table, key)?)

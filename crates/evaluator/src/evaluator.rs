@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use cirrus_engine::sessions::{self, Admission};
-use cirrus_engine::{Transaction, evaluate, has_sql, split};
+use cirrus_engine::{Transaction, erasures, evaluate, has_sql, split};
 use cirrus_procedures::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
@@ -57,6 +57,12 @@ impl ShardEvaluator {
         match (&command.kind, self.shard_id) {
             (Some(Kind::RequireCatalog(request)), _) => {
                 self.catalog.check_applied(request.catalog_index)?;
+                if request.replaces {
+                    transaction.require_nothing();
+                }
+                for (leaf, generation) in &request.erasures {
+                    erasures::note(transaction, *leaf, *generation)?;
+                }
                 transaction.require_catalog(request.catalog_index);
                 if request.security {
                     transaction.require_security(request.catalog_index);

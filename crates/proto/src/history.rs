@@ -174,6 +174,16 @@ impl StoredLayout {
         self.backups.as_ref().map_or(0, |backups| backups.recoveries)
     }
 
+    /// Whether a recovery has begun, and is not complete.
+    pub fn is_recovering(&self) -> bool {
+        self.backups.as_ref().is_some_and(|backups| backups.running_recovery.is_some())
+    }
+
+    /// Returns the number above which versions of schemas and ids of schedules go on.
+    pub fn number_floor(&self) -> u64 {
+        self.backups.as_ref().map_or(0, |backups| backups.number_floor)
+    }
+
     /// Returns the part of the layout that concerns backups, to change it.
     pub fn backups_mut(&mut self) -> &mut StoredBackups {
         self.backups.get_or_insert_default()

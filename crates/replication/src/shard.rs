@@ -472,8 +472,8 @@ impl Shard {
         self.restarting.load(Ordering::Acquire) || !self.is_stopping()
     }
 
-    /// Stops what is left of a failed group.
-    pub(crate) async fn stop_to_restart(&self) {
+    /// Stops the group, or what is left of a failed one. The simulator uses this to let one replica fall behind the others on its node.
+    pub async fn stop_to_restart(&self) {
         self.restarting.store(true, Ordering::Release);
         self.stop().await;
     }

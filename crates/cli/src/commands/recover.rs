@@ -19,35 +19,74 @@ pub(super) async fn run(global: &Global, lost_node_ids: Vec<u64>, accept_data_lo
     let answer = client.with_timeout(client.timeout().max(TIMEOUT_MIN)).recover_cluster(request).await?;
     match global.output {
         Format::Json => output::json(&object(&answer, accept_data_loss))?,
-        Format::Table if answer.shards.is_empty() => {
-            output::line("Every shard has a majority: there is nothing to recover.")?
-        }
+        Format::Table if answer.shards.is_empty() => output::line(match (answer.was_interrupted, accept_data_loss) {
+            (false, _) => "Every shard has a majority: there is nothing to recover.".to_owned(),
+            (true, false) => format!("A recovery was interrupted. To finish it: {}", command(&answer)),
+            (true, true) => conclusion(&answer, true),
+        })?,
         Format::Table => {
             let header = ["SHARD", "SURVIVES ON NODE", "ITS LAST CHANGE", "THE ARCHIVE HAS MORE"];
-            output::print_table(output::table(header).add_rows(answer.shards.iter().map(row)))?;
+            output::print_table(output::table(header).add_rows(answer.shards.iter().map(|shard| row(shard, &answer))))?;
             output::line(format!("\n{}", conclusion(&answer, accept_data_loss)))?;
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn row(shard: &ShardRecovery) -> [String; 4] {
+fn row(shard: &ShardRecovery, answer: &RecoverResponse) -> [String; 4] {
     let or_none = |number: u64, text: String| if number == 0 { "none".to_owned() } else { text };
     [
         shard.shard_id.to_string(),
         or_none(shard.node_id, shard.node_id.to_string()),
         or_none(shard.last_change_at_ms, time_with_ms(shard.last_change_at_ms)),
-        if shard.archive_is_ahead { "yes" } else { "no" }.to_owned(),
+        match (shard.archive_is_ahead, answer.archive_problem.is_empty()) {
+            (true, _) => "yes",
+            (false, true) => "no",
+            (false, false) => "unknown",
+        }
+        .to_owned(),
     ]
 }
 
+fn lost(answer: &RecoverResponse) -> String {
+    answer.lost_node_ids.iter().map(u64::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// Returns the command that goes on with the survivors.
+fn command(answer: &RecoverResponse) -> String {
+    let named = if answer.lost_node_ids.is_empty() { String::new() } else { format!(" --lost {}", lost(answer)) };
+    format!("cirrus recover{named} --accept-data-loss")
+}
+
 fn conclusion(answer: &RecoverResponse, is_done: bool) -> String {
-    let lost = answer.lost_node_ids.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
-    let mut lines = Vec::new();
-    if is_done {
-        lines.push("These shards serve again. Writes after their last changes may be lost.".to_owned());
+    let (lost, mut lines) = (lost(answer), Vec::new());
+    if !answer.archive_problem.is_empty() {
         lines.push(format!(
-            "The lost nodes ({lost}) are removed for good: never start them again. `cirrus cluster add` adds new ones."
+            "The archive may have more, but cannot be read: {}",
+            output::on_one_line(&answer.archive_problem)
+        ));
+    }
+    if answer.catalog_is_behind {
+        lines.push(
+            "The catalog lacks changes that the data shards have seen. A recovery repeats splits and erasures, but libraries, schemas, \
+             schedules and settings may be outdated: deploy them again."
+                .to_owned(),
+        );
+    }
+    if answer.rights_are_behind {
+        lines.push(
+            "SOME OF THEM CONCERNED RIGHTS OR KEYS. Revoked roles, accounts and tokens may work again: repeat your latest changes, and copy \
+             the key ring again if the cluster has one."
+                .to_owned(),
+        );
+    }
+    if is_done {
+        lines.push(
+            "Every shard has taken a write again. Writes after the survivors' last changes may be lost.".to_owned(),
+        );
+        let named = if lost.is_empty() { String::new() } else { format!(" ({lost})") };
+        lines.push(format!(
+            "The lost nodes{named} are removed for good: never start them again. `cirrus cluster add` adds new ones."
         ));
         if !answer.archive_url.is_empty() {
             let url = &answer.archive_url;
@@ -69,10 +108,10 @@ fn conclusion(answer: &RecoverResponse, is_done: bool) -> String {
     }
     lines.push(match answer.shards.iter().any(|shard| shard.node_id == 0) {
         true => "Some shards have no surviving replica, so the cluster cannot be recovered. Restore a backup.".to_owned(),
-        false if lost.is_empty() => "All nodes answer. To finish an interrupted recovery: cirrus recover --accept-data-loss".to_owned(),
+        false if lost.is_empty() => format!("All nodes answer. To finish an interrupted recovery: {}", command(answer)),
         false => format!(
-            "Otherwise, make sure that they never start again. Acknowledged writes after the last changes above may then be lost:\n\n    \
-             cirrus recover --lost {lost} --accept-data-loss"
+            "Otherwise, make sure that they never start again. Acknowledged writes after the last changes above may then be lost:\n\n    {}",
+            command(answer)
         ),
     });
     lines.join("\n")
@@ -88,9 +127,13 @@ fn object(answer: &RecoverResponse, is_done: bool) -> Value {
         })
     };
     json!({
-        "recovered": is_done && !answer.shards.is_empty(),
+        "recovered": is_done && (answer.was_interrupted || !answer.shards.is_empty()),
+        "was_interrupted": answer.was_interrupted,
+        "catalog_is_behind": answer.catalog_is_behind,
+        "rights_are_behind": answer.rights_are_behind,
         "lost_node_ids": answer.lost_node_ids,
         "shards": answer.shards.iter().map(shard).collect::<Value>(),
         "archive_url": answer.archive_url,
+        "archive_problem": answer.archive_problem,
     })
 }

@@ -82,7 +82,8 @@ impl ClusterNode {
                 answer.survivors = self.replication.shards().values().map(|shard| shard.survivor()).collect();
             }
             Kind::ForceMembers(members) => self.force_members(shard_id, members).await?,
-            Kind::GiveUp(lost) => self.give_up(&lost.node_ids, deadline).await?,
+            Kind::AdoptSplit(split) => self.redraft(deadline, |draft| draft.adopt_split(split)).await?,
+            Kind::GiveUp(lost) => self.give_up(&lost, deadline).await?,
         }
         Ok(answer)
     }

@@ -1,10 +1,14 @@
 //! Begins to drain or remove a node, unless that would endanger data.
 
+use cirrus_proto::internal::v1::LostNodes;
 use cirrus_proto::v1::NodeState;
 use cirrus_proto::{Failure, Reason, counted};
 
 use super::Draft;
 use crate::readiness::listed;
+
+/// Far more versions of one schema, or schedules, than a cluster ever has.
+const LOST_NUMBERS_MAX: u64 = 1_000_000;
 
 /// An operator's request to move everything off a node.
 #[derive(Clone, Copy, Debug, Default)]
@@ -65,7 +69,8 @@ impl Draft {
     }
 
     /// The first half of a recovery: takes all replicas from the lost nodes, and begins a new branch of the history.
-    pub(crate) fn give_up(&mut self, node_ids: &[u64]) {
+    pub(crate) fn give_up(&mut self, lost: &LostNodes) {
+        let node_ids = &lost.node_ids;
         let known: Vec<u64> = node_ids.iter().copied().filter(|id| self.layout.nodes.contains_key(id)).collect();
         known.into_iter().for_each(|node_id| self.set_state(node_id, NodeState::Removing, "is lost"));
         let survivors: Vec<u64> = self.layout.nodes.keys().copied().filter(|id| !node_ids.contains(id)).collect();
@@ -83,7 +88,13 @@ impl Draft {
                 shard.leader = shard.voters.first().copied().unwrap_or(0);
             }
         }
+        // The data shards may have made these splits, or others with the same ids.
+        self.cancel_splits();
         let backups = self.layout.backups_mut();
+        backups.running_recovery = Some(lost.clone());
+        // A database that has the number of a lost schema would skip the upgrade to another one with that number. And a new schedule would
+        // go on at the tick of a lost one.
+        backups.number_floor += if lost.catalog_is_behind { LOST_NUMBERS_MAX } else { 0 };
         backups.recoveries = backups.recoveries.saturating_add(1);
         let stopped = std::mem::take(&mut backups.targets);
         self.events
@@ -93,7 +104,11 @@ impl Draft {
 
     /// The second half: removes the lost nodes for good.
     pub(crate) fn remove_given_up(&mut self, node_ids: &[u64]) {
-        for node_id in node_ids.iter().filter(|id| self.layout.nodes.remove(id).is_some()) {
+        for node_id in node_ids {
+            if self.layout.removed_node_ids.contains(node_id) {
+                continue;
+            }
+            self.layout.nodes.remove(node_id);
             self.layout.removed_node_ids.push(*node_id);
             self.events.push(format!("node {node_id} was removed"));
         }

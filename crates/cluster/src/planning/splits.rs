@@ -82,6 +82,17 @@ impl Draft {
         self.events.extend((waiting > 0).then(|| format!("an operator cancelled {}", counted(waiting, "split"))));
     }
 
+    /// During a recovery: makes a split that has happened the running one, unless another one is running or it is known.
+    pub(crate) fn adopt_split(&mut self, split: Split) {
+        let Split { shard_id, new_shard_id, .. } = split;
+        let is_next = new_shard_id == self.observed.first_shard_count + self.layout.splits.len() as u32 + 1;
+        if is_next && self.layout.is_recovering() && self.layout.running_split().is_none() {
+            let reason = "the catalog had lost it".to_owned();
+            self.events.push(format!("shard {shard_id}: the split into shard {new_shard_id} is adopted: {reason}"));
+            self.layout.planned_splits = vec![Split { running: true, reason, ..split }];
+        }
+    }
+
     /// Completes the running split, and begins the next one.
     pub(super) fn advance_splits(&mut self) {
         if let Some(running) = self.layout.running_split() {
@@ -93,7 +104,7 @@ impl Draft {
             self.layout.splits.push(shard_id);
             self.events.push(format!("shard {shard_id}: the split into shard {new_shard_id} is complete"));
         }
-        if self.layout.paused || self.layout.restore_token() != 0 {
+        if self.layout.paused || self.layout.restore_token() != 0 || self.layout.is_recovering() {
             return;
         }
         if self.layout.planned_splits.is_empty() {

@@ -181,20 +181,15 @@ impl ClusterNode {
     /// Makes every data shard require the catalog up to `catalog_index`. If the copy on the shard's leader is older, later calls wait until
     /// it has caught up.
     pub(crate) async fn fence(&self, catalog_index: u64, deadline: Instant) -> Result<(), Failure> {
-        self.fence_shards(catalog_index, false, deadline).await
+        self.fence_shards(RequireCatalog { catalog_index, ..Default::default() }, deadline).await
     }
 
-    /// Like [`ClusterNode::fence`]. With `security`, all later requests wait.
-    pub(crate) async fn fence_shards(
-        &self,
-        catalog_index: u64,
-        security: bool,
-        deadline: Instant,
-    ) -> Result<(), Failure> {
+    /// Like [`ClusterNode::fence`], for any fence.
+    pub(crate) async fn fence_shards(&self, fence: RequireCatalog, deadline: Instant) -> Result<(), Failure> {
         loop {
             let map = self.shard_map()?;
             let required = map.shards().map(|(shard_id, slots)| {
-                let kind = Kind::RequireCatalog(RequireCatalog { catalog_index, slots: Some(slots), security });
+                let kind = Kind::RequireCatalog(RequireCatalog { slots: Some(slots), ..fence.clone() });
                 self.command(shard_id, Command::own(kind), deadline, true)
             });
             match futures::future::try_join_all(required).await {

@@ -6,6 +6,7 @@ mod layout_changes;
 mod libraries;
 mod logs;
 mod nodes;
+mod reconciliation;
 mod recovery;
 mod running_calls;
 mod schedules;

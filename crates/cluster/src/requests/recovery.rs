@@ -4,17 +4,22 @@
 //! 1. If the catalog has no majority, its most complete survivor makes the survivors its only members.
 //! 2. The catalog removes the lost nodes, so that they cannot return, and stops the archive, whose log indexes may now be used again.
 //! 3. Once all nodes know that, the data shards follow, like the catalog.
+//! 4. The catalog and the data shards are made to agree (`reconciliation`), and every shard takes a write.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_proto::internal::v1::history_request::Kind;
-use cirrus_proto::internal::v1::{Blank, HistoryAnswer, LostNodes, Membership, Survivor, VoterSet};
+use cirrus_proto::internal::v1::{
+    ArchiveEnd, Blank, HistoryAnswer, LostNodes, Membership, ShardLayout, Survivor, VoterSet,
+};
 use cirrus_proto::v1::{RecoverRequest, RecoverResponse, ShardRecovery};
 use cirrus_proto::{Advice, Failure, Reason};
+use cirrus_replication::Recipient;
 use tokio::time::Instant;
 
+use super::reconciliation::{Heads, Reconciliation};
 use crate::node::ClusterNode;
 use crate::planning::{Draft, named_shards};
 use crate::readiness::listed;
@@ -28,6 +33,33 @@ struct Broken {
     shard_id: u32,
     /// The node with the most complete replica, that replica, and the members with which it goes on.
     best: Option<(u64, Survivor, Membership)>,
+}
+
+/// What the nodes that answer have.
+#[derive(Default)]
+struct Findings {
+    /// The nodes that do not answer, in ascending order.
+    silent: Vec<u64>,
+    /// The others.
+    answering: BTreeMap<u64, Recipient>,
+    /// The shards that have no majority without the silent nodes.
+    broken: Vec<Broken>,
+    /// The last entry in the best replica of the catalog, and the nodes that vote in it.
+    catalog_index: u64,
+    catalog_voters: BTreeSet<u64>,
+    heads: Heads,
+}
+
+impl Findings {
+    fn check_all_survived(&self) -> Result<(), Failure> {
+        let gone = self.broken.iter().filter(|shard| shard.best.is_none());
+        let gone: Vec<u32> = gone.map(|shard| shard.shard_id).collect();
+        if gone.is_empty() {
+            return Ok(());
+        }
+        let shards = named_shards(&gone);
+        Err(refused(format!("no replica of {shards} has survived: start one of the lost nodes, or restore a backup")))
+    }
 }
 
 /// Returns how a shard can go on; `None` if a majority of its voters has survived. `survivors` has each replica with its node.
@@ -68,9 +100,9 @@ impl ClusterNode {
     /// CHANGE_REFUSED if the consent does not match the cluster's state, or a shard has no survivor; NO_LEADER, DEADLINE_EXCEEDED.
     pub async fn recover(&self, request: RecoverRequest, deadline: Instant) -> Result<RecoverResponse, Failure> {
         self.check_has_history()?;
-        let (lost_node_ids, broken) = self.find_broken().await;
-        let response = self.describe_recovery(lost_node_ids.clone(), &broken).await;
-        if !request.accept_data_loss || broken.is_empty() {
+        let found = self.find_broken().await;
+        let (response, lost_node_ids) = (self.describe_recovery(&found).await, found.silent.clone());
+        if !request.accept_data_loss || (found.broken.is_empty() && !response.was_interrupted) {
             return Ok(response);
         }
         let mut named = request.lost_node_ids;
@@ -86,51 +118,71 @@ impl ClusterNode {
         if let Some(node_id) = named.iter().find(|id| runs(**id)) {
             return Err(refused(format!("node {node_id} is running")));
         }
-        let gone: Vec<u32> = broken.iter().filter(|shard| shard.best.is_none()).map(|shard| shard.shard_id).collect();
-        if !gone.is_empty() {
-            let shards = named_shards(&gone);
-            return Err(refused(format!(
-                "no replica of {shards} has survived: start one of the lost nodes, or restore a backup"
-            )));
-        }
+        found.check_all_survived()?;
         let recoveries = self.layout().recoveries();
-        self.force(broken.iter().filter(|shard| shard.shard_id == CATALOG_SHARD).collect(), deadline).await?;
-        while let Err(failure) =
-            self.ask_leader(CATALOG_SHARD, Kind::GiveUp(LostNodes { node_ids: lost_node_ids.clone() })).await
-        {
+        self.force(&found, |shard_id| shard_id == CATALOG_SHARD, deadline).await?;
+        let RecoverResponse { catalog_is_behind, rights_are_behind, .. } = response;
+        let lost = LostNodes { node_ids: lost_node_ids, catalog_is_behind, rights_are_behind };
+        while let Err(failure) = self.ask_leader(CATALOG_SHARD, Kind::GiveUp(lost.clone())).await {
             if matches!(failure.advice(), Advice::FixRequest | Advice::Report) || Instant::now() + PAUSE >= deadline {
                 return Err(failure);
             }
             tokio::time::sleep(PAUSE).await;
         }
         self.await_nodes(deadline, |answer| answer.recoveries > recoveries).await;
-        while named.iter().any(|id| self.members().contains_key(id)) && Instant::now() < deadline {
+        // Any step may have to wait for an election or for the catalog, and a shard that gets a leader may still apply a split.
+        while let Err(failure) = self.finish_recovery(deadline).await {
+            if Instant::now() + ANSWER_BOUND >= deadline {
+                let message = format!("the recovery is not complete: run it again. {}", failure.message);
+                return Err(Failure { message, ..failure });
+            }
             tokio::time::sleep(PAUSE).await;
         }
-        let (silent, broken) = self.find_broken().await;
-        if !silent.is_empty() || Instant::now() >= deadline {
-            return Err(refused("another node has stopped answering: run the recovery again".to_owned()));
-        }
-        self.force(broken.iter().collect(), deadline).await?;
-        // The caller expects a cluster that serves.
-        for shard_id in 0..=self.shard_count() {
-            while let Err(failure) = self.log_end(shard_id).await {
-                if Instant::now() + PAUSE >= deadline {
-                    return Err(failure);
-                }
-                tokio::time::sleep(PAUSE).await;
-            }
-        }
+        self.check_open(None)?;
         Ok(response)
+    }
+
+    /// Makes the data shards go on, and agree with the catalog. Each step may be repeated.
+    async fn finish_recovery(&self, deadline: Instant) -> Result<(), Failure> {
+        let (found, steps) = (self.find_broken().await, Reconciliation { node: self, deadline });
+        if let Some(node_id) = found.silent.first() {
+            return Err(refused(format!("node {node_id} does not answer")));
+        }
+        found.check_all_survived()?;
+        self.force(&found, |_| true, deadline).await?;
+        steps.adopt_splits(&found.heads).await?;
+        steps.check_slots().await?;
+        self.evaluators.rights().keys().ring()?;
+        steps.repeat_erasures().await?;
+        steps.replace_fences().await?;
+        self.change_layout(false, deadline, |draft| {
+            let was_recovering = draft.layout.backups_mut().running_recovery.take().is_some();
+            draft.events.extend(was_recovering.then(|| "the recovery is complete".to_owned()));
+            Ok(())
+        })
+        .await
     }
 
     /// Asks all nodes at once.
     pub(crate) async fn ask_all(&self, kind: Kind, deadline: Instant) -> Vec<(u64, Result<HistoryAnswer, Failure>)> {
-        let ask = |(node_id, node): (u64, cirrus_replication::Node)| {
+        self.ask_each(self.recipients(), kind, deadline).await
+    }
+
+    fn recipients(&self) -> BTreeMap<u64, Recipient> {
+        self.members().iter().map(|(node_id, node)| (*node_id, node.into())).collect()
+    }
+
+    async fn ask_each(
+        &self,
+        nodes: BTreeMap<u64, Recipient>,
+        kind: Kind,
+        deadline: Instant,
+    ) -> Vec<(u64, Result<HistoryAnswer, Failure>)> {
+        let ask = |(node_id, node): (u64, Recipient)| {
             let kind = kind.clone();
-            async move { (node_id, self.ask_node(&(&node).into(), CATALOG_SHARD, kind, deadline).await) }
+            async move { (node_id, self.ask_node(&node, CATALOG_SHARD, kind, deadline).await) }
         };
-        futures::future::join_all(self.members().into_iter().map(ask).collect::<Vec<_>>()).await
+        futures::future::join_all(nodes.into_iter().map(ask).collect::<Vec<_>>()).await
     }
 
     /// Waits until every node that answers knows a change of the layout, but not beyond the deadline.
@@ -144,35 +196,58 @@ impl ClusterNode {
         }
     }
 
-    /// Returns the nodes that do not answer, and the shards that have no majority without them.
-    async fn find_broken(&self) -> (Vec<u64>, Vec<Broken>) {
-        let mut shards: BTreeMap<u32, Vec<(u64, Survivor)>> =
-            (0..=self.shard_count()).map(|shard_id| (shard_id, Vec::new())).collect();
-        let mut silent = Vec::new();
-        for (node_id, answer) in self.ask_all(Kind::DescribeNode(Blank {}), Instant::now() + ANSWER_BOUND).await {
-            match answer {
-                Ok(answer) => answer
-                    .survivors
-                    .into_iter()
-                    .for_each(|found| shards.entry(found.shard_id).or_default().push((node_id, found))),
-                Err(_) => silent.push(node_id),
+    /// Asks the catalog's nodes, and then those that only the shards' memberships know.
+    async fn find_broken(&self) -> Findings {
+        let (mut found, mut shards) = (Findings::default(), BTreeMap::<u32, Vec<(u64, Survivor)>>::new());
+        let mut asked: BTreeSet<u64> = self.layout().removed_node_ids.iter().copied().collect();
+        let mut next = self.recipients();
+        while !next.is_empty() {
+            asked.extend(next.keys());
+            let (question, deadline) = (Kind::DescribeNode(Blank {}), Instant::now() + ANSWER_BOUND);
+            for (node_id, answer) in self.ask_each(next.clone(), question, deadline).await {
+                let Ok(answer) = answer else {
+                    found.silent.push(node_id);
+                    continue;
+                };
+                found.answering.extend(next.remove_entry(&node_id));
+                for survivor in answer.survivors {
+                    found.heads.add(&survivor);
+                    shards.entry(survivor.shard_id).or_default().push((node_id, survivor));
+                }
             }
+            let memberships = shards.values().flatten().filter_map(|(_, survivor)| survivor.membership.as_ref());
+            let unknown = memberships.flat_map(|members| members.nodes.values());
+            let unknown = unknown.filter(|node| !asked.contains(&node.node_id));
+            next = unknown
+                .map(|node| (node.node_id, Recipient { node_id: node.node_id, address: node.address.as_str().into() }))
+                .collect();
         }
-        (silent, shards.iter().filter_map(|(shard_id, survivors)| assess(*shard_id, survivors)).collect())
+        for shard_id in 0..=self.shard_count().max(found.heads.shard_count()) {
+            shards.entry(shard_id).or_default();
+        }
+        let catalogs = shards[&CATALOG_SHARD].iter().map(|(_, survivor)| survivor);
+        if let Some(best) = catalogs.max_by_key(|survivor| survivor.last_log_id.map(|last| (last.term, last.index))) {
+            found.catalog_index = best.last_log_id.map_or(0, |last| last.index);
+            let members = best.membership.clone().unwrap_or_default();
+            let voters = members.configurations.iter().flat_map(|voters| &voters.replica_ids);
+            found.catalog_voters = voters.filter_map(|id| members.nodes.get(id)).map(|node| node.node_id).collect();
+        }
+        found.silent.sort_unstable();
+        found.broken = shards.iter().filter_map(|(shard_id, survivors)| assess(*shard_id, survivors)).collect();
+        found
     }
 
-    async fn describe_recovery(&self, lost_node_ids: Vec<u64>, broken: &[Broken]) -> RecoverResponse {
+    async fn describe_recovery(&self, found: &Findings) -> RecoverResponse {
         let target = self.layout().archive().cloned();
         let reading = async {
-            let archive = self.archiver(target.as_ref()?).checked().await;
-            archive
-                .inspect_err(|failure| tracing::warn!(%failure, "cannot compare the archive"))
-                .ok()?
-                .end()
-                .await
-                .ok()?
+            let Some(target) = &target else { return Ok(None) };
+            self.archiver(target).checked().await?.end().await
         };
-        let end = tokio::time::timeout(ANSWER_BOUND, reading).await.ok().flatten().unwrap_or_default();
+        let (end, archive_problem) = match tokio::time::timeout(ANSWER_BOUND, reading).await {
+            Ok(Ok(end)) => (end.unwrap_or_default(), String::new()),
+            Ok(Err(failure)) => (ArchiveEnd::default(), failure.message),
+            Err(_) => (ArchiveEnd::default(), format!("no answer in {} s", ANSWER_BOUND.as_secs())),
+        };
         let describe = |Broken { shard_id, best }: &Broken| {
             let (node_id, survivor, _) = best.clone().unwrap_or_default();
             let archive_is_ahead = end
@@ -182,16 +257,36 @@ impl ClusterNode {
             ShardRecovery { shard_id: *shard_id, node_id, last_change_at_ms: survivor.clock_ms, archive_is_ahead }
         };
         let archive_url = target.map(|target| target.url).unwrap_or_default();
-        RecoverResponse { lost_node_ids, shards: broken.iter().map(describe).collect(), archive_url }
+        // Until the layout records the recovery, only the catalog's voters show that its first step was taken.
+        let layout = self.layout();
+        let ShardLayout { mut voters, moving, .. } = layout.shards.get(&CATALOG_SHARD).cloned().unwrap_or_default();
+        voters.retain(|id| moving.as_ref().is_none_or(|moving| moving.to_node_id != *id));
+        let is_dropped = |id: &&u64| found.silent.contains(id) && !found.catalog_voters.contains(id);
+        let dropped = voters.iter().filter(is_dropped).count();
+        let was_interrupted = layout.is_recovering() || (dropped > 0 && 2 * dropped >= voters.len());
+        let earlier = layout.backups.as_ref().and_then(|backups| backups.running_recovery.clone()).unwrap_or_default();
+        let is_lost = |index: u64| (was_interrupted || !found.broken.is_empty()) && found.catalog_index < index;
+        RecoverResponse {
+            lost_node_ids: found.silent.clone(),
+            shards: found.broken.iter().map(describe).collect(),
+            archive_url,
+            archive_problem,
+            was_interrupted,
+            catalog_is_behind: earlier.catalog_is_behind || is_lost(found.heads.catalog_index),
+            rights_are_behind: earlier.rights_are_behind || is_lost(found.heads.security_index),
+        }
     }
 
-    async fn force(&self, broken: Vec<&Broken>, deadline: Instant) -> Result<(), Failure> {
-        let nodes = self.members();
-        for Broken { shard_id, best } in broken {
-            let found = best.as_ref().and_then(|(node_id, _, members)| Some((nodes.get(node_id)?, members)));
+    /// Makes the broken shards that are wanted go on with their survivors.
+    async fn force(&self, found: &Findings, is_wanted: fn(u32) -> bool, deadline: Instant) -> Result<(), Failure> {
+        for Broken { shard_id, best } in &found.broken {
+            if !is_wanted(*shard_id) {
+                continue;
+            }
+            let best = best.as_ref().and_then(|(node_id, _, members)| Some((found.answering.get(node_id)?, members)));
             let (node, members) =
-                found.ok_or_else(|| refused(format!("no replica of shard {shard_id} has survived")))?;
-            self.ask_node(&node.into(), *shard_id, Kind::ForceMembers(members.clone()), deadline).await?;
+                best.ok_or_else(|| refused(format!("no replica of shard {shard_id} has survived")))?;
+            self.ask_node(node, *shard_id, Kind::ForceMembers(members.clone()), deadline).await?;
         }
         Ok(())
     }
@@ -205,19 +300,23 @@ impl ClusterNode {
     }
 
     /// On the catalog's leader: removes the lost nodes. That takes two changes, since only a node without replicas can be removed.
-    pub(crate) async fn give_up(&self, node_ids: &[u64], deadline: Instant) -> Result<(), Failure> {
-        if node_ids.contains(&self.config.node_id) {
+    pub(crate) async fn give_up(&self, lost: &LostNodes, deadline: Instant) -> Result<(), Failure> {
+        if lost.node_ids.contains(&self.config.node_id) {
             return Err(refused(format!("node {} is running", self.config.node_id)));
         }
+        self.redraft(deadline, |draft| draft.give_up(lost)).await?;
+        self.redraft(deadline, |draft| draft.remove_given_up(&lost.node_ids)).await
+    }
+
+    /// On the catalog's leader: makes a change that no other node may make.
+    pub(crate) async fn redraft(&self, deadline: Instant, change: impl FnOnce(&mut Draft)) -> Result<(), Failure> {
         let catalog = self.replication.shard(CATALOG_SHARD).ok_or_else(|| self.elsewhere(CATALOG_SHARD))?;
-        for step in [Draft::give_up, Draft::remove_given_up] {
-            catalog.read_barrier(deadline).await?;
-            layout::learn(self).await?;
-            let mut draft = Draft::new((*self.layout()).clone(), self.observe(&self.survey().await));
-            step(&mut draft, node_ids);
-            self.store_layout(&draft, deadline, false).await?;
-        }
-        Ok(())
+        catalog.read_barrier(deadline).await?;
+        layout::learn(self).await?;
+        let before = self.layout();
+        let mut draft = Draft::new((*before).clone(), self.observe(&self.survey().await));
+        change(&mut draft);
+        if draft.layout == *before { Ok(()) } else { self.store_layout(&draft, deadline, false).await }
     }
 }
 

@@ -54,6 +54,12 @@ pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<St
                 .to_owned(),
         );
     }
+    if layout.is_recovering() {
+        warnings.push(
+            "a recovery is not complete, so shards may not serve. If no `cirrus recover` is running, repeat it"
+                .to_owned(),
+        );
+    }
     if layout.paused {
         warnings.push("moves are paused, so no dead node is replaced: `cirrus cluster resume`".to_owned());
     }

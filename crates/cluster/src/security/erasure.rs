@@ -4,13 +4,13 @@
 //! Deleting the unreadable entries afterwards only frees their space, and removes their names from the state. A shard that has
 //! given the users away in a split has these names, too, until it has swept its leftovers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 use cirrus_engine::{ShardHead, effect};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    Command, Effect, ReadState, RemoveErased, StoredEncryption, Table, history_request, reply,
+    Command, Effect, ReadState, RemoveErased, RequireCatalog, StoredEncryption, Table, history_request, reply,
 };
 use cirrus_proto::v1::{
     EraseUsersRequest, EraseUsersResponse, GetSecurityStatusResponse, RotateClusterKeysRequest,
@@ -45,18 +45,22 @@ impl ClusterNode {
     async fn next_key_ring(&self, erase: impl Fn(&mut StoredEncryption)) -> Result<GetSecurityStatusResponse, Failure> {
         let deadline = Instant::now() + REQUEST_BOUND;
         let advance = |record: &mut StoredEncryption| {
+            let before = record.generations.clone();
             erase(record);
             record.version += 1;
+            let mut erasures: HashMap<u64, u32> = record.generations.clone().into_iter().collect();
+            erasures.retain(|leaf, generation| before.get(leaf) != Some(generation));
             match record.generations.len() {
                 erased if erased > ERASED_MAX => {
                     let text = format!("{erased} users would have been erased, above the limit of {ERASED_MAX}");
                     Err(Failure::new(Reason::ChangeRefused, text))
                 }
-                _ => Ok(record.version),
+                _ => Ok((record.version, erasures)),
             }
         };
-        let (version, index) = self.change_record(deadline, advance).await?;
-        self.put_into_force(index, deadline).await?;
+        let ((version, erasures), index) = self.change_record(deadline, advance).await?;
+        self.require_everywhere(RequireCatalog { catalog_index: index, erasures, ..Default::default() }, deadline)
+            .await?;
         let deadline = Instant::now() + REQUEST_BOUND / 2;
         let mut status = self.status_when(index, deadline, |node| node.key_ring_version >= version).await?;
         if !status.abandoned_keys.is_empty() {
@@ -84,6 +88,17 @@ impl ClusterNode {
             self.learn_rights(Instant::now() + REQUEST_BOUND).await?;
         }
         self.inherit_cluster_keys(theirs, Instant::now() + REQUEST_BOUND).await
+    }
+
+    /// Repeats those of these erasures that the catalog lacks.
+    pub(crate) async fn repeat_erasures(&self, generations: BTreeMap<u64, u32>) -> Result<(), Failure> {
+        self.learn_rights(Instant::now() + REQUEST_BOUND).await?;
+        let known = self.record::<StoredEncryption>()?.generations;
+        if generations.iter().any(|(leaf, generation)| known.get(leaf) < Some(generation)) {
+            tracing::warn!("the catalog has lost an erasure, and repeats it: copy the key ring again");
+            self.next_key_ring(|record| add_erasures(record, generations.clone())).await?;
+        }
+        Ok(())
     }
 
     fn key_ring(&self) -> Result<std::sync::Arc<cirrus_encryption::KeyRing>, Failure> {

@@ -7,7 +7,8 @@ use cirrus_evaluator::catalog::{self, CATALOG_SHARD, Record};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::security_request::Kind as Question;
 use cirrus_proto::internal::v1::{
-    ExecuteRequest, ReplaceRecord, SecurityAnswer, SecurityRequest, StoredEncryption, execute_request, execute_response,
+    ExecuteRequest, ReplaceRecord, RequireCatalog, SecurityAnswer, SecurityRequest, StoredEncryption, execute_request,
+    execute_response,
 };
 use cirrus_proto::v1::{GetSecurityStatusRequest, GetSecurityStatusResponse, NodeSecurity};
 use cirrus_proto::{Failure, Reason};
@@ -93,7 +94,13 @@ impl ClusterNode {
 
     /// Makes every shard decide by the catalog up to an index, and waits for the nodes that answer.
     pub(crate) async fn put_into_force(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
-        self.fence_shards(index, true, deadline).await.map_err(|failure| {
+        self.require_everywhere(RequireCatalog { catalog_index: index, ..Default::default() }, deadline).await
+    }
+
+    /// Like [`ClusterNode::put_into_force`], with a fence that says more than its index.
+    pub(super) async fn require_everywhere(&self, fence: RequireCatalog, deadline: Instant) -> Result<(), Failure> {
+        let index = fence.catalog_index;
+        self.fence_shards(RequireCatalog { security: true, ..fence }, deadline).await.map_err(|failure| {
             let text = format!("the catalog has the change, but not every shard requires it yet: {failure}");
             Failure { reason: Reason::OutcomeUnknown, message: text, ..failure }
         })?;

@@ -148,8 +148,7 @@ async fn take(shard: &Shard, step: Step, known: &KnownLayout, around: &Surroundi
     );
     if follows_layout && known.layout.version > 0 {
         // Record in the shard on which layout the step is based, for the check in `step_of`.
-        let require =
-            Kind::RequireCatalog(RequireCatalog { security: false, catalog_index: known.read_at, slots: None });
+        let require = Kind::RequireCatalog(RequireCatalog { catalog_index: known.read_at, ..Default::default() });
         shard.execute(Command::own(require), Instant::now() + CHANGE_BOUND).await?;
     }
     match step {

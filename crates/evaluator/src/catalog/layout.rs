@@ -122,7 +122,10 @@ fn check(layout: &StoredLayout, before: &StoredLayout, catalog: &dyn Reads) -> R
             && !layout.nodes.contains_key(id)
             && !before.shards.values().any(|shard| shard.voters.contains(id))
     };
-    if let Some(node_id) = removed.iter().find(|id| !is_vacated(id)) {
+    // A recovery also removes lost nodes whose arrival the catalog has lost.
+    let is_unknown =
+        |id: &u64| before.is_recovering() && !before.nodes.contains_key(id) && !layout.nodes.contains_key(id);
+    if let Some(node_id) = removed.iter().find(|id| !is_vacated(id) && !is_unknown(id)) {
         return invalid(format!("node {node_id} was not drained before its removal"));
     }
     if !before.nodes.is_empty() && layout.nodes.values().all(|node| node.state().is_leaving()) {

@@ -105,7 +105,7 @@ pub(crate) fn create(
         let failure = Failure::new(Reason::SchedulesFull, problem);
         return Err(failure.with("actual", count).with("limit", SCHEDULES_MAX));
     }
-    schedule.id = last_id(transaction)? + 1;
+    schedule.id = last_id(transaction)?.max(super::layout::read(transaction)?.number_floor()) + 1;
     transaction.write(
         Table::Catalog,
         Bytes::from_static(LAST_ID_KEY),

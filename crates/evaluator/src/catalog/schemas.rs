@@ -79,9 +79,10 @@ pub(crate) fn put(
             return Err(Failure::invalid_field("dbname", problem).with("actual", count).with("limit", SCHEMAS_MAX));
         }
     }
+    let floor = super::layout::read(transaction)?.number_floor();
     let schema = SqlSchema {
         dbname: request.dbname.clone(),
-        version: before.as_ref().map_or(0, |before| before.version) + 1,
+        version: before.as_ref().map_or(0, |before| before.version).max(floor) + 1,
         ddl: request.ddl.clone(),
         migrations: request.migrations.clone(),
         created_at_ms: transaction.now_ms(),

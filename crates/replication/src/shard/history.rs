@@ -71,7 +71,12 @@ impl Shard {
         let (bounds, clock_ms) = (self.log.state(), self.position().clock_ms);
         let last_log_id = bounds.last.or(bounds.last_purged);
         let was_leader = self.log.vote().is_some_and(|vote| vote.committed && vote.replica_id == self.replica_id);
+        // A replica with an unreadable state cannot lead, so the recovery fails in a later step.
+        let head = ShardHead::load(&self.view()).unwrap_or_default();
         Survivor {
+            own_slots: head.own_slots,
+            catalog_index: head.catalog_index,
+            security_index: head.security_index,
             shard_id: self.id,
             replica_id: self.replica_id,
             last_log_id,

@@ -123,11 +123,7 @@ async fn what_a_shard_requires_of_the_catalog_is_kept_without_other_effects() {
     let node = TestNode::lead_alone(Settings::default()).await;
     let shard = node.shard();
     for (asked, expected) in [(7, 7), (5, 7), (9, 9)] {
-        let kind = pb::command::Kind::RequireCatalog(pb::RequireCatalog {
-            security: false,
-            catalog_index: asked,
-            slots: None,
-        });
+        let kind = pb::command::Kind::RequireCatalog(pb::RequireCatalog { catalog_index: asked, ..Default::default() });
         shard.execute(pb::Command::own(kind), soon()).await.unwrap();
         let kept = ShardHead::load(&shard.view()).unwrap();
         assert_eq!(kept.catalog_index, expected, "a later leader must know it");
