@@ -277,7 +277,15 @@ impl Gate {
     pub(super) fn verify_token(&self, text: &str) -> Result<Caller, Failure> {
         match &self.provider {
             Some(provider) if !text.starts_with(TOKEN_PREFIX) => provider.verify(text, self.node.now_ms()),
-            _ => token::verify(&self.node.secrets()?, text),
+            _ => {
+                let secrets = self.node.secrets()?;
+                // After a crash, the node's catalog may be empty until it has a leader. A client would not retry a refusal.
+                if secrets.token_key.is_empty() && self.node.not_ready().is_some() {
+                    let failure = Failure::new(Reason::NotReady, "this node does not have the key for tokens yet");
+                    return Err(failure.retry_after(Duration::from_millis(100)));
+                }
+                token::verify(&secrets, text)
+            }
         }
     }
 
