@@ -5,15 +5,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cirrus_machine::Connector;
+use cirrus_proto::v1::cluster_client::ClusterClient;
 use cirrus_proto::v1::key_value_client::KeyValueClient;
 use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
-use cirrus_proto::v1::{PipelineRequest, PutRequest};
+use cirrus_proto::v1::{PipelineRequest, PutRequest, StatusRequest};
 use cirrus_server::ServerConfig;
-use cirrus_tests::node_client::NodeClient;
 use cirrus_tests::shards::keys_of_shard;
 use futures::future::try_join_all;
 use tokio::time::{Instant, timeout};
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::host::address;
@@ -71,13 +74,21 @@ impl Breakage {
 
 /// Writes to every shard through each of these nodes, singly and in a pipeline, until all have succeeded. Fails if that takes longer than
 /// `bound`, or if a request is not answered by its deadline.
-pub(crate) async fn check_all_serve(connector: Connector, ids: Vec<usize>, bound: Duration) -> Result<()> {
+pub(crate) async fn check_all_serve(
+    connector: Connector,
+    token: Option<String>,
+    ids: Vec<usize>,
+    bound: Duration,
+) -> Result<()> {
     let ends = Instant::now() + bound;
     let first = *ids.first().context("no node should serve")?;
-    let status = NodeClient::with_connector(&address(first), PATIENCE, connector.clone())?.status().await?;
+    let token = Token(token.map(|token| format!("Bearer {token}").parse()).transpose()?);
+    let channel = |id| anyhow::Ok(connector.channel(&Endpoint::from_shared(format!("http://{}", address(id)))?));
+    let mut cluster = ClusterClient::with_interceptor(channel(first)?, token.clone());
+    let status = timeout(PATIENCE, cluster.status(StatusRequest::default())).await??.into_inner();
     let mut writes = Vec::new();
     for id in ids {
-        let client = KeyValueClient::new(connector.channel(&Endpoint::from_shared(format!("http://{}", address(id)))?));
+        let client = KeyValueClient::with_interceptor(channel(id)?, token.clone());
         for shard in status.shards.iter().filter(|shard| !shard.slots.is_empty()) {
             let key = keys_of_shard(&status, shard.shard_id, "served", 1).concat();
             let put = PutRequest { key: key.into(), value: "value".into(), ..Default::default() };
@@ -90,9 +101,22 @@ pub(crate) async fn check_all_serve(connector: Connector, ids: Vec<usize>, bound
     try_join_all(writes).await.map(drop)
 }
 
+/// Adds credentials to each request, if the cluster checks rights.
+#[derive(Clone)]
+struct Token(Option<AsciiMetadataValue>);
+
+impl Interceptor for Token {
+    fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
+        if let Some(token) = self.0.clone() {
+            request.metadata_mut().insert(cirrus_proto::TOKEN_METADATA, token);
+        }
+        Ok(request)
+    }
+}
+
 async fn write_until(
     ends: Instant,
-    mut client: KeyValueClient<Channel>,
+    mut client: KeyValueClient<InterceptedService<Channel, Token>>,
     put: PutRequest,
     is_pipelined: bool,
     what: String,
@@ -110,7 +134,11 @@ async fn write_until(
     }
 }
 
-async fn write(client: &mut KeyValueClient<Channel>, put: PutRequest, is_pipelined: bool) -> Result<()> {
+async fn write(
+    client: &mut KeyValueClient<InterceptedService<Channel, Token>>,
+    put: PutRequest,
+    is_pipelined: bool,
+) -> Result<()> {
     if !is_pipelined {
         return Ok(client.put(put).await.map(drop)?);
     }

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::faults::FaultKind;
 use crate::observer::Observer;
 use crate::output;
+use crate::services::ServiceFault;
 use crate::world::Outcome;
 
 /// The environment variable that makes a run print its trace.
@@ -32,10 +33,16 @@ const REPEAT_EVERY: u64 = 100;
 
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total` is not among them: openraft already
 /// refuses the proposals of a deposed leader, so that its fence is only a second barrier.
-const RARE_PATHS: [(&str, &str); 20] = [
+const RARE_PATHS: [(&str, &str); 26] = [
     ("cirrus_splits_total", "replicas that were split"),
     ("cirrus_requests_rerouted_total", "requests that arrived after a split"),
     ("cirrus_group_wakes_total", "sleeping groups that were woken"),
+    ("operator_restores", "restores that were compared with the model"),
+    ("cirrus_archive_gaps_total", "gaps in the archive"),
+    ("operator_erasures", "users who were erased"),
+    ("operator_revocations", "rights that were revoked"),
+    ("operator_recoveries", "recoveries from a minority"),
+    ("operator_recoveries_of_old_catalogs", "recoveries whose catalog was behind"),
     ("operator_drains", "nodes that were drained"),
     ("operator_deaths", "dead nodes that were replaced without a command"),
     ("cirrus_replicas_removed_total", "replicas that moved away"),
@@ -287,7 +294,7 @@ impl Report {
         self.simulated_seconds += result.simulated_seconds;
         self.fewest_operations = self.fewest_operations.min(result.operations);
         self.fewest_faults = self.fewest_faults.min(result.faults.values().sum());
-        for name in FaultKind::NAMES {
+        for name in FaultKind::NAMES.into_iter().chain(ServiceFault::NAMES) {
             *self.faults.entry(name.to_owned()).or_default() += result.faults.get(name).copied().unwrap_or(0);
         }
         for (counter, name) in RARE_PATHS {

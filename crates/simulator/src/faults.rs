@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::broken_links::Breakage;
 use crate::randomness::Dice;
+use crate::services::ServiceFault;
 
 /// The name of [`FaultKind::InterruptedDisk`].
 pub(crate) const INTERRUPTED_DISK: &str = "crash during disk work";
@@ -24,7 +25,7 @@ impl fmt::Display for Fault {
         let Fault { kind, lasts, .. } = self;
         write!(f, "{} ({kind:?})", kind.name())?;
         match kind {
-            FaultKind::Reset { .. } => Ok(()),
+            FaultKind::Reset { .. } | FaultKind::Service(ServiceFault::StoreGoesBack) => Ok(()),
             FaultKind::InterruptedDisk { .. } | FaultKind::FailedSync { .. } => {
                 write!(f, ", once the node uses its disk")
             }
@@ -39,6 +40,8 @@ impl fmt::Display for Fault {
 /// What goes wrong. Nodes are counted from 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum FaultKind {
+    /// A service outside the cluster fails.
+    Service(ServiceFault),
     /// A node's process is killed, and starts again.
     Kill { node: usize },
     /// Machines lose their power, and with it everything that was not synced.
@@ -76,6 +79,7 @@ impl FaultKind {
     /// Returns the name under which the report counts the fault.
     pub(crate) fn name(&self) -> &'static str {
         match self {
+            FaultKind::Service(fault) => fault.name(),
             FaultKind::Kill { .. } => "killed process",
             FaultKind::PowerCut { .. } => "power cut",
             FaultKind::InterruptedDisk { .. } => INTERRUPTED_DISK,
@@ -97,7 +101,7 @@ impl FaultKind {
         }
     }
 
-    /// All names of faults.
+    /// All names of faults, except for those of the services.
     pub(crate) const NAMES: [&str; 18] = [
         INTERRUPTED_DISK,
         "killed process",

@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
-use cirrus_cluster::{ClusterNode, NodeConfig};
+use cirrus_cluster::{ClusterKeys, ClusterNode, NodeConfig};
 use cirrus_machine::Machine;
 use cirrus_server::{ServerConfig, SimulatedNode};
+use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
@@ -22,12 +23,16 @@ use crate::disk::SimulatedDisk;
 use crate::network::Network;
 use crate::observer::{self, Observer};
 use crate::randomness::Dice;
+use crate::services::Services;
 use crate::time;
 
 /// The number of the host with all clients.
 pub(crate) const CLIENTS: usize = 0;
 /// How long each host runs before the next one does. Messages take longer than that.
 pub(crate) const STEP: Duration = Duration::from_millis(2);
+pub(crate) const DATA_DIR: &str = "/data";
+pub(crate) const KEY_RING: &str = "/data/KEYRING";
+const CATALOG_SHARD: u32 = 0;
 
 /// A running process.
 pub(crate) struct Process {
@@ -95,6 +100,12 @@ pub(crate) struct Settings {
     pub(crate) session_idle_ms: u64,
     /// How far the clients' clock is ahead, in milliseconds.
     pub(crate) clients_ahead_ms: i64,
+    /// Whether an operator makes backups, which are restored at the end.
+    pub(crate) archives: bool,
+    pub(crate) encrypts: bool,
+    pub(crate) has_roles: bool,
+    /// Whether a majority of the nodes is lost at the end.
+    pub(crate) ends_in_disaster: bool,
     snapshot_log_entries: u64,
     idle_heartbeats: u32,
     keep_log_entries: u64,
@@ -116,6 +127,10 @@ impl Settings {
             splits: 0,
             session_idle_ms: config.limits.session_idle_ms,
             clients_ahead_ms: 0,
+            archives: false,
+            encrypts: false,
+            has_roles: false,
+            ends_in_disaster: false,
             snapshot_log_entries: timing.snapshot_log_entries,
             idle_heartbeats: timing.idle_heartbeats,
             keep_log_entries: timing.keep_log_entries,
@@ -143,6 +158,10 @@ impl Settings {
             catch_up_log_bytes: dice.one_of(&[4 << 10, 2 << 30]),
             segment_bytes: dice.one_of(&[16 << 10, 64 << 10, 256 << 10]),
             state_buffer_bytes: dice.one_of(&[4 << 10, 64 << 10, 2 << 20]),
+            archives: dice.once_in(2),
+            encrypts: dice.once_in(3),
+            has_roles: dice.once_in(3),
+            ends_in_disaster: dice.once_in(3),
         }
     }
 }
@@ -158,6 +177,25 @@ pub(crate) enum Started {
     Stopped,
 }
 
+/// What an operator can do at a machine.
+#[derive(Clone)]
+pub(crate) struct Controls {
+    pub(crate) disk: SimulatedDisk,
+    stall: Arc<Notify>,
+}
+
+impl Controls {
+    /// Makes the node's replica of the catalog stand still until its process ends. If the node is off, this holds for its next process.
+    pub(crate) fn stall_catalog(&self) {
+        self.stall.notify_one();
+    }
+
+    /// Takes that back, unless it has happened.
+    pub(crate) fn spare_catalog(&self) {
+        self.stall.notified().now_or_never();
+    }
+}
+
 /// A machine with a node.
 pub(crate) struct NodeHost {
     pub(crate) id: usize,
@@ -171,6 +209,8 @@ pub(crate) struct NodeHost {
     /// For each shard, the term that the node's voter had reported as durable when the node crashed.
     durable_terms: BTreeMap<u32, u64>,
     was_wiped: bool,
+    services: Services,
+    stall: Arc<Notify>,
     settings: Settings,
 }
 
@@ -190,8 +230,19 @@ impl NodeHost {
             shutdown: Arc::default(),
             durable_terms: BTreeMap::new(),
             was_wiped: false,
+            services: Services::default(),
+            stall: Arc::default(),
             settings,
         }
+    }
+
+    /// Makes the machine use the same services as others.
+    pub(crate) fn with(self, services: &Services) -> NodeHost {
+        NodeHost { services: services.clone(), ..self }
+    }
+
+    pub(crate) fn controls(&self) -> Controls {
+        Controls { disk: self.disk.clone(), stall: self.stall.clone() }
     }
 
     pub(crate) fn started(&self) -> Started {
@@ -225,8 +276,11 @@ impl NodeHost {
         self.shutdown = Arc::default();
         let shutdown = self.shutdown.clone();
         let durable_terms = std::mem::take(&mut self.durable_terms);
+        let (Services { bucket, keys }, stall) = (self.services.clone(), self.stall.clone());
         process.spawn(async move {
             let adjust = |config: &mut NodeConfig| {
+                config.stores = bucket.stores();
+                config.security.encryption = settings.encrypts.then(|| (ClusterKeys::Service(keys), KEY_RING.into()));
                 config.timing.snapshot_log_entries = settings.snapshot_log_entries;
                 config.timing.idle_heartbeats = settings.idle_heartbeats;
                 config.timing.keep_log_entries = settings.keep_log_entries;
@@ -238,6 +292,7 @@ impl NodeHost {
                 Ok(server) => {
                     check_votes(&server.node, &durable_terms);
                     *started.lock() = Started::Runs(server.node.clone());
+                    tokio::task::spawn_local(stall_catalog(server.node.clone(), stall));
                     server.serve(accepted, shutdown.notified()).await
                 }
                 Err(error) => Err(error),
@@ -292,7 +347,7 @@ impl NodeHost {
             node_id: Some(self.id as u64),
             listen: address(self.id),
             http_listen: format!("node-{}:7180", self.id),
-            data_dir: PathBuf::from("/data"),
+            data_dir: PathBuf::from(DATA_DIR),
             join: (1..=self.settings.nodes).map(address).collect(),
             expect: self.settings.nodes as u32,
             shards: self.settings.shards,
@@ -307,6 +362,14 @@ impl NodeHost {
         config.limits.session_idle_ms = self.settings.session_idle_ms;
         config.storage.disk_reserve_mib = 64;
         config
+    }
+}
+
+async fn stall_catalog(node: Arc<ClusterNode>, stall: Arc<Notify>) {
+    stall.notified().await;
+    if let Some(catalog) = node.replication().shard(CATALOG_SHARD) {
+        tracing::info!("the catalog's replica stands still");
+        catalog.stop_to_restart().await;
     }
 }
 

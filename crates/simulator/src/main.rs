@@ -7,9 +7,11 @@
 //! | --- | --- |
 //! | `world`, `world/injection` | the loop that lets hosts run; how faults begin and end |
 //! | `host`, `network`, `disk`, `time` | the simulated machines |
+//! | `services` | the object store and the key service |
 //! | `randomness` | where all random numbers come from |
 //! | `faults` | what can go wrong, and the plan for a run |
 //! | `scenario`, `expiry`, `repeats` | what the clients do, and what they check |
+//! | `workloads` | backups, restores, erasures, roles and recoveries, and whether their reports are true |
 //! | `timing` | single faults in a healthy cluster, and how long it may take to get over each |
 //! | `observer` | the trace, and counters of rare events |
 //! | `campaign` | runs many seeds, reduces the faults of a failed one, and reports |
@@ -27,9 +29,11 @@ mod output;
 mod randomness;
 mod repeats;
 mod scenario;
+mod services;
 mod splits;
 mod time;
 mod timing;
+mod workloads;
 mod world;
 
 use std::collections::BTreeSet;

@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::expiry::{self, Expiring};
-use crate::host::Settings;
 use crate::repeats::{self, Repeated};
+use crate::workloads::{Site, Workloads};
 use crate::{operator, splits, time};
 
 /// How long a healthy cluster may take for anything.
@@ -55,6 +55,10 @@ pub(crate) struct Progress {
     pub(crate) dying: Mutex<Option<usize>>,
     /// Whether the cluster has grown to three nodes or more.
     pub(crate) has_three_nodes: AtomicBool,
+    /// The administrator's token, if the cluster checks rights.
+    pub(crate) token: Mutex<Option<String>>,
+    /// Whether a machine's clock was wrong at some time. The world sets this.
+    pub(crate) had_wrong_clock: AtomicBool,
     /// `None` if the operator is done.
     pub(crate) operator_waits_for: Mutex<Option<String>>,
 }
@@ -66,12 +70,13 @@ impl Progress {
 }
 
 /// Runs the clients until the world has healed, and then checks everything.
-pub(crate) async fn run(config: ClientConfig, settings: Settings, progress: Arc<Progress>) {
-    let ended = attend(config, settings, &progress).await;
-    *progress.ended.lock() = Some(ended.map_err(|error| format!("{error:#}")));
+pub(crate) async fn run(config: ClientConfig, site: Site) {
+    let ended = attend(config, &site).await;
+    *site.progress.ended.lock() = Some(ended.map_err(|error| format!("{error:#}")));
 }
 
-async fn attend(config: ClientConfig, settings: Settings, progress: &Arc<Progress>) -> Result<()> {
+async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
+    let Site { settings, progress, .. } = site;
     let client = within(PATIENCE, "a client connects", async || Ok(Client::connect(config.clone()).await?)).await?;
     let upload = async |name: &str, source: &str| {
         within(PATIENCE, "a library is uploaded", async || {
@@ -95,6 +100,7 @@ async fn attend(config: ClientConfig, settings: Settings, progress: &Arc<Progres
         set(&client, "replace_after_seconds", settings.replace_after_seconds).await
     })
     .await?;
+    let workloads = Workloads::start(&client, &config, site).await?;
     let mut splitting = None;
     if settings.splits > 0 {
         splits::prepare(&client).await?;
@@ -139,11 +145,11 @@ async fn attend(config: ClientConfig, settings: Settings, progress: &Arc<Progres
     }
     check_schedule(&client).await?;
     within(PATIENCE, "replicas and leaders are even", async || check_even(&client, &progress.node_ids()).await).await?;
-    Ok(())
+    workloads.check().await
 }
 
 /// Checks that all replicas have the same data. Repeats a comparison only if replicas were missing.
-async fn check_replicas(client: &Client, replicas_min: usize) -> Result<()> {
+pub(crate) async fn check_replicas(client: &Client, replicas_min: usize) -> Result<()> {
     let different = within(PATIENCE, "all replicas are compared", async || {
         let shards = verify(client, Vec::new()).await?;
         if let Some(different) = shards.iter().find(|shard| shard.outcome() == VerifyOutcome::Different) {
@@ -159,7 +165,7 @@ async fn check_replicas(client: &Client, replicas_min: usize) -> Result<()> {
 }
 
 /// Checks that every shard accepts new data again.
-async fn check_writes(client: &Client) -> Result<()> {
+pub(crate) async fn check_writes(client: &Client) -> Result<()> {
     within(PATIENCE, "the shard map is read", async || Ok(client.refresh().await?)).await?;
     for (shard_id, slots) in client.shard_map().context("no shard map")?.shards() {
         let mut keys = (0..u32::MAX).map(|nth| format!("last-{nth}"));

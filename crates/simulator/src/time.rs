@@ -60,11 +60,14 @@ pub(crate) fn now() -> Duration {
     }
 }
 
+/// Returns the right time, in Unix milliseconds.
+pub(crate) fn true_ms() -> u64 {
+    BEGINS_MS + now().as_millis() as u64
+}
+
 /// Returns a machine's clock that is ahead of the right time by a number of milliseconds, which may change.
 pub(crate) fn clock(ahead_ms: Arc<AtomicI64>) -> SystemClock {
-    SystemClock::new(move || {
-        (BEGINS_MS + now().as_millis() as u64).saturating_add_signed(ahead_ms.load(Ordering::Relaxed))
-    })
+    SystemClock::new(move || true_ms().saturating_add_signed(ahead_ms.load(Ordering::Relaxed)))
 }
 
 /// Returns how long the next blocking work of the running host takes. Most of it is quick, unless the disk hangs.

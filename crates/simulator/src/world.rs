@@ -20,7 +20,9 @@ use crate::network::Network;
 use crate::observer::{self, Observer};
 use crate::randomness::Dice;
 use crate::scenario::{self, Progress};
+use crate::services::{self, Services};
 use crate::time;
+use crate::workloads::Site;
 
 /// How often the world looks at the nodes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
@@ -58,6 +60,7 @@ pub(crate) struct Outcome {
 struct World {
     settings: Settings,
     network: Network,
+    services: Services,
     observer: Observer,
     nodes: Vec<NodeHost>,
     /// The nodes whose machines exist.
@@ -94,11 +97,13 @@ pub(crate) fn run(plan_of_run: &Plan, observer: &Observer) -> Result<Outcome> {
     let settings = Settings::draw(seed);
     observer.line(&format!("seed {seed}: {settings:?}"));
     let network = Network::new(Dice::new(seed, "network"));
-    let nodes = (1..=settings.nodes).map(|id| NodeHost::new(id, seed, settings.clone())).collect();
+    let services = Services::default();
+    let nodes = (1..=settings.nodes).map(|id| NodeHost::new(id, seed, settings.clone()).with(&services)).collect();
     let mut world = World {
         clients: Process::start()?,
         settings,
         network,
+        services,
         observer: observer.clone(),
         nodes,
         in_service: BTreeSet::new(),
@@ -139,7 +144,14 @@ impl World {
             timeout: Duration::from_secs(5),
             ..ClientConfig::new(endpoints)
         };
-        self.clients.spawn(scenario::run(config, self.settings.clone(), self.progress.clone()));
+        let site = Site {
+            settings: self.settings.clone(),
+            progress: self.progress.clone(),
+            network: self.network.clone(),
+            services: self.services.clone(),
+            machines: self.nodes.iter().map(NodeHost::controls).collect(),
+        };
+        self.clients.spawn(scenario::run(config, site));
         self.run_until("the cluster is ready", PATIENCE, |world| world.progress.is_ready.load(Ordering::Relaxed))?;
 
         let begins = time::now();
@@ -147,7 +159,10 @@ impl World {
         let mut dice = Dice::new(plan_of_run.seed, "faults");
         // With fewer faults, the run should not last longer.
         self.faults_min = if plan_of_run.only.is_none() { FAULTS_MIN } else { 0 };
-        let faults = plan(&mut dice, self.settings.nodes, begins, begins + plan_of_run.lasts * LONGEST);
+        let latest = begins + plan_of_run.lasts * LONGEST;
+        let mut faults = plan(&mut dice, self.settings.nodes, begins, latest);
+        faults.extend(services::plan(plan_of_run.seed, &self.settings, begins, latest));
+        faults.sort_by_key(|fault| fault.at);
         for (number, fault) in faults.into_iter().enumerate() {
             let at = fault.at;
             self.run_until("the next fault", PATIENCE, |world| time::now() >= at || world.did_enough(ends))?;

@@ -20,7 +20,7 @@ const SERVES_WITHIN: Duration = Duration::from_secs(7);
 const STEADY_FOR: Duration = Duration::from_secs(12);
 
 fn check_serve(cluster: &mut Cluster, ids: &[usize], bound: Duration) -> Result<()> {
-    let checking = check_all_serve(cluster.network().connector(CLIENTS), ids.to_vec(), bound);
+    let checking = check_all_serve(cluster.network().connector(CLIENTS), None, ids.to_vec(), bound);
     cluster.block_on(checking)?
 }
 

@@ -113,6 +113,7 @@ impl World {
 
     fn inflict(&mut self, Fault { kind, lasts, .. }: Fault) -> bool {
         match kind {
+            FaultKind::Service(fault) => self.services.inflict(fault, lasts),
             FaultKind::Kill { node } => {
                 let runs = self.crash(node, false);
                 if runs {
@@ -177,6 +178,7 @@ impl World {
             }
             FaultKind::WrongClock { node, ahead_ms } => {
                 self.nodes[node - 1].clock_ahead_ms.store(ahead_ms, Ordering::Relaxed);
+                self.progress.had_wrong_clock.store(true, Ordering::Relaxed);
                 self.wrong_clocks.insert(node, time::now() + lasts + CLOCK_SETTLE);
                 self.do_later(lasts, Later::End(Condition::WrongClock(node)));
                 true
@@ -220,6 +222,7 @@ impl World {
         for ((_, number), later) in later {
             self.happens_later(number, later)?;
         }
+        self.services.heal();
         self.nodes.iter().for_each(|host| host.disk.fail_sync(false));
         std::mem::take(&mut self.doomed).into_keys().for_each(|id| self.nodes[id - 1].disk.stop_after(None));
         Ok(())

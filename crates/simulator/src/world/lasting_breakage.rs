@@ -40,8 +40,9 @@ impl World {
         ids.retain(|id| breakage.spares(*id));
 
         let ended = Arc::new(Mutex::new(None));
+        let token = self.progress.token.lock().clone();
         let (checking, result) =
-            (check_all_serve(self.network.connector(CLIENTS), ids.clone(), SERVES_WITHIN), ended.clone());
+            (check_all_serve(self.network.connector(CLIENTS), token, ids.clone(), SERVES_WITHIN), ended.clone());
         self.clients.spawn(async move {
             let checked = checking.await;
             metrics::counter!("lasting_breakages").increment(1);

@@ -23,6 +23,10 @@ impl World {
             self.progress.in_service.lock().remove(&id);
         }
         let wanted = self.progress.in_service.lock().clone();
+        // Only a disaster takes all nodes. Its survivors may use the terms of the lost nodes again.
+        if wanted.is_empty() {
+            self.leaders.clear();
+        }
         for id in &wanted ^ &std::mem::replace(&mut self.in_service, wanted.clone()) {
             if wanted.contains(&id) {
                 self.start(id)?;

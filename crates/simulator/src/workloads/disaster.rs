@@ -1,0 +1,138 @@
+//! Destroys a majority of the nodes for good, mostly while the survivors' catalog is behind their data shards, and recovers.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use cirrus_client::Client;
+use cirrus_proto::v1::{
+    EraseUsersRequest, GetSecurityStatusRequest, RecoverRequest, SplitShardsRequest, SqlPutSchemaRequest,
+};
+use cirrus_tests::placement::check_split;
+use cirrus_tests::sql::{database, statement};
+use cirrus_tests::wait::within;
+use cirrus_tests::workload::COUNTER_PROCEDURE;
+use rand::seq::SliceRandom as _;
+use tokio::time::sleep;
+
+use super::Site;
+use super::key_ring::ERASURE_BOUND;
+use super::ledger::Ledger;
+use crate::host::Controls;
+use crate::scenario::{PATIENCE, check_replicas, check_writes};
+
+/// Enough for the world to notice a wish, and mostly for the data shards to catch up.
+const SETTLE: Duration = Duration::from_secs(2);
+/// More entries than the catalog gets by a recovery.
+const UPLOADS: usize = 20;
+const ERASED_KEY: &str = "{returns}key";
+
+pub(super) async fn run(client: &Client, ledger: &Ledger, site: &Site) -> Result<()> {
+    let mut node_ids = site.progress.node_ids();
+    if node_ids.len() < 3 {
+        return Ok(());
+    }
+    // From here on, any replica has all that the ledger has.
+    check_replicas(client, 3).await?;
+    node_ids.shuffle(&mut rand::rng());
+    let (survivors, lost) = node_ids.split_at(node_ids.len() / 2);
+    let switch = async |node_ids: &[u64], is_on: bool| {
+        for id in node_ids.iter().map(|id| *id as usize) {
+            let mut in_service = site.progress.in_service.lock();
+            _ = if is_on { in_service.insert(id) } else { in_service.remove(&id) };
+        }
+        sleep(SETTLE).await;
+    };
+    let stall_catalogs = || survivors.iter().for_each(|id| site.machines[*id as usize - 1].stall_catalog());
+    // These changes may fail, since the survivors cannot take part in them.
+    let mut has_split = false;
+    match rand::random_range(0..5) {
+        0 | 1 => {
+            switch(survivors, false).await;
+            drop(change_catalog(client, site).await);
+            stall_catalogs();
+            switch(survivors, true).await;
+            sleep(SETTLE).await;
+        }
+        2 | 3 => {
+            stall_catalogs();
+            has_split = true;
+            drop(split(client).await);
+        }
+        _ => {}
+    }
+    sleep(SETTLE).await;
+    switch(&node_ids, false).await;
+    site.machines.iter().for_each(Controls::spare_catalog);
+    switch(survivors, true).await;
+
+    let mut lost_node_ids = lost.to_vec();
+    lost_node_ids.sort_unstable();
+    let recovering = client.with_timeout(Duration::from_secs(60));
+    let plan = within(PATIENCE, "the survivors answer", async || {
+        let plan = recovering.recover_cluster(RecoverRequest::default()).await?;
+        ensure!(plan.lost_node_ids == lost_node_ids, "{plan:?}");
+        Ok(plan)
+    })
+    .await?;
+    let recover = async || {
+        let request = RecoverRequest { lost_node_ids: lost_node_ids.clone(), accept_data_loss: true };
+        Ok(recovering.recover_cluster(request).await?)
+    };
+    if plan.shards.iter().any(|shard| shard.node_id == 0) {
+        ensure!(survivors.len() > 1 || has_split, "a survivor had all shards, but {plan:?}");
+        ensure!(recover().await.is_err(), "a recovery succeeds without a shard: {plan:?}");
+        return Ok(());
+    }
+    within(PATIENCE, "the cluster is recovered", recover).await?;
+    metrics::counter!("operator_recoveries").increment(1);
+    metrics::counter!("operator_recoveries_of_old_catalogs").increment(plan.catalog_is_behind.into());
+    check_serves(client, ledger, site).await.context("after a recovery")
+}
+
+async fn change_catalog(client: &Client, site: &Site) -> Result<()> {
+    if site.settings.encrypts {
+        client.put(ERASED_KEY, "before").await?;
+        client.with_timeout(ERASURE_BOUND).erase_users(EraseUsersRequest { users: vec!["returns".into()] }).await?;
+        client.put(ERASED_KEY, "after").await?;
+    }
+    use_schema(client, "lost").await?;
+    for number in 0..UPLOADS {
+        client.upload_library("late".to_owned(), format!("function number() return {number} end")).await?;
+    }
+    Ok(())
+}
+
+/// Stores a schema with one table, and writes to that.
+async fn use_schema(client: &Client, table: &str) -> Result<()> {
+    let (dbname, ddl) = ("late".to_owned(), format!("CREATE TABLE {table} (number INTEGER)"));
+    client.put_schema(SqlPutSchemaRequest { dbname, ddl, ..Default::default() }).await?;
+    let insert = statement(&format!("INSERT INTO {table} VALUES (1)"), []);
+    Ok(client.execute_sql(database("user", "late"), vec![insert]).await.map(drop)?)
+}
+
+async fn split(client: &Client) -> Result<()> {
+    client.refresh().await?;
+    let shard_count = client.shard_count() + 1;
+    client.split_shards(SplitShardsRequest { shard_count, accept_cross_shard: true, ..Default::default() }).await?;
+    within(3 * SETTLE, "the split is complete", async || check_split(client, shard_count).await.map(drop)).await
+}
+
+async fn check_serves(client: &Client, ledger: &Ledger, site: &Site) -> Result<()> {
+    check_writes(client).await?;
+    ledger.check_present(client).await?;
+    for number in 0..8 {
+        let call = async || Ok(client.call(COUNTER_PROCEDURE, format!("recovered-{number}"), vec!["1".into()]).await?);
+        within(PATIENCE, "a procedure runs", call).await?;
+    }
+    within(PATIENCE, "a new schema reaches a database", async || use_schema(client, "new").await).await?;
+    if site.settings.encrypts {
+        within(PATIENCE, "an erased user's key is read", async || Ok(client.get(ERASED_KEY).await?)).await?;
+        within(PATIENCE, "the survivors have the same key ring", async || {
+            let status = client.get_security_status(GetSecurityStatusRequest {}).await?;
+            ensure!(status.nodes.iter().all(|node| node.key_ring_version == status.key_ring_version), "{status:?}");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! What operators do to keep data safe, and the check that whatever a command has reported is true.
+//!
+//! | file | does | checks |
+//! | --- | --- | --- |
+//! | `ledger` | writes keys and SQL rows together, and remembers when | that a cluster has the state of a moment |
+//! | `backups` | makes backups, and asks what can be restored | that it can, in a new cluster (`spare`) |
+//! | `key_ring` | copies the key ring, rotates keys, erases users | that only these destroy the copy's key |
+//! | `roles` | grants and revokes | that an acknowledged change is in force |
+//! | `disaster` | destroys a majority, and recovers | that the survivors serve, and have the data |
+
+mod backups;
+mod disaster;
+mod key_ring;
+mod ledger;
+mod roles;
+mod spare;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::Result;
+use cirrus_client::{Client, ClientConfig};
+use tokio::task::{JoinHandle, spawn_local};
+
+use self::backups::Backups;
+use self::key_ring::KeyRingCopy;
+use self::ledger::Ledger;
+use crate::host::{Controls, Settings};
+use crate::network::Network;
+use crate::scenario::Progress;
+use crate::services::Services;
+
+/// What an operator can reach besides the cluster's ports.
+#[derive(Clone)]
+pub(crate) struct Site {
+    pub(crate) settings: Settings,
+    pub(crate) progress: Arc<Progress>,
+    pub(crate) network: Network,
+    pub(crate) services: Services,
+    /// Of node 1, 2, and so on.
+    pub(crate) machines: Vec<Controls>,
+}
+
+impl Site {
+    /// Pauses for a random time. Returns false once all faults have ended.
+    async fn goes_on(&self, pause_ms_max: u64) -> bool {
+        tokio::time::sleep(Duration::from_millis(rand::random_range(1..=pause_ms_max))).await;
+        !self.progress.is_healed.load(Ordering::Relaxed)
+    }
+}
+
+/// The tasks that run beside the faults.
+pub(crate) struct Workloads {
+    client: Client,
+    site: Site,
+    ledger: Ledger,
+    others: Vec<JoinHandle<Result<()>>>,
+    key_ring: Option<JoinHandle<Result<KeyRingCopy>>>,
+    backups: Option<JoinHandle<Result<Backups>>>,
+}
+
+impl Workloads {
+    /// Prepares the cluster, and starts the tasks. All clients that were made from `config` may get a token.
+    pub(crate) async fn start(client: &Client, config: &ClientConfig, site: &Site) -> Result<Workloads> {
+        let (ledger, mut others) = (Ledger::new(), Vec::new());
+        if site.settings.has_roles {
+            let token = roles::enforce(client).await?;
+            *site.progress.token.lock() = Some(token);
+            others.push(spawn_local(roles::run(client.clone(), config.clone(), site.clone())));
+        }
+        others.extend((0..2).map(|_| spawn_local(ledger.clone().run(client.clone(), site.clone()))));
+        let key_ring =
+            site.settings.encrypts.then(|| spawn_local(key_ring::run(client.clone(), ledger.clone(), site.clone())));
+        let backups = site.settings.archives.then(|| spawn_local(Backups::run(client.clone(), site.clone())));
+        Ok(Workloads { client: client.clone(), site: site.clone(), ledger, others, key_ring, backups })
+    }
+
+    /// Checks all promises, after the faults have ended. This comes last, since it may destroy nodes.
+    pub(crate) async fn check(self) -> Result<()> {
+        let Workloads { client, site, ledger, others, key_ring, backups } = self;
+        for task in others {
+            task.await??;
+        }
+        let copy = match key_ring {
+            Some(task) => Some(task.await??),
+            None => None,
+        };
+        ledger.check_present(&client).await?;
+        if let Some(task) = backups {
+            task.await??.check(&ledger, copy.as_ref()).await?;
+        }
+        if site.settings.ends_in_disaster {
+            disaster::run(&client, &ledger, &site).await?;
+        }
+        Ok(())
+    }
+}
