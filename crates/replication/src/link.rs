@@ -37,6 +37,9 @@ pub(crate) const UNASKED_CALL_ID: u64 = u64::MAX;
 const RECONNECT_MIN: Duration = Duration::from_millis(20);
 const RECONNECT_MAX: Duration = Duration::from_millis(500);
 
+/// Why a working link is closed and opened again: only a greeting lets the peer's log be checked.
+const MUST_GREET_AGAIN: &str = "the node must greet again";
+
 /// The reason why a call on a link failed: the link is down, or the peer reported a problem or did not answer in time.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("node {peer}: {problem}")]
@@ -214,7 +217,8 @@ impl Shared {
 
     /// Fails all waiting calls: dropping a waiter closes its channel.
     fn set_disconnected(&self, problem: String) {
-        self.connected.store(false, Ordering::Relaxed);
+        // A peer that must greet again has just answered. It counts as connected unless the next attempt fails.
+        self.connected.store(problem == MUST_GREET_AGAIN, Ordering::Relaxed);
         let mut connection = self.connection.lock();
         connection.outbox = None;
         connection.waiting.clear();
@@ -369,7 +373,7 @@ where
                         }
                         match frame.body {
                             Some(Body::Ping(ping)) if !shared.peers.is_still_current(reached, ping.last_record) => {
-                                return "the node has started anew".to_owned();
+                                return MUST_GREET_AGAIN.to_owned();
                             }
                             Some(Body::Ping(ping)) if frame.call_id == pinged.0 => {
                                 shared.peers.clock().compare_with(reached.node_id, ping.clock_ms, pinged.1.elapsed());

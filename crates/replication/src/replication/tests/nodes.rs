@@ -32,6 +32,23 @@ async fn entries_reach_every_node_and_an_idle_leader_still_knows_that_it_leads()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_must_greet_again_can_be_called_meanwhile() {
+    let cluster = Cluster::start(2, Settings::default()).await;
+    let (first, second) = (&cluster.0[0].replication, cluster.0[1].member());
+    until("the link is up", || first.is_connected(2)).await;
+    let openings = || first.context.links.peers().contacts().openings(2);
+    let before = openings();
+    // The catalog lists a new disk only after its node has greeted.
+    first.learn_node(Node { incarnation: Incarnation::default(), ..second.clone() }, Vec::new());
+    first.learn_node(second, Vec::new());
+    until("the link was opened again", || {
+        assert!(first.is_connected(2));
+        openings() > before
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn replicas_that_are_written_to_are_hashed_at_one_entry() {
     const RATE: u64 = 1 << 40;
     let cluster = Cluster::start(3, Settings::default()).await;
