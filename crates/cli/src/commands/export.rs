@@ -153,7 +153,7 @@ impl Export {
 /// Returns `None` if the database was removed after it was listed.
 async fn database(client: &Client, info: SqlDatabaseInfo) -> Result<Option<Line>, CommandError> {
     let database = info.database.unwrap_or_default();
-    match file_and_migration(client, &database, info.migration).await {
+    match file_and_migration(client, &database, Some(info.migration)).await {
         Ok((file, migration)) => Ok(Some(Line::Database {
             user: Text(database.user),
             dbname: database.dbname,
@@ -168,17 +168,24 @@ async fn database(client: &Client, info: SqlDatabaseInfo) -> Result<Option<Line>
     }
 }
 
-/// Returns a database's file, and the number of the last migration that this file has had. `migration` is that number at an earlier time.
+/// Returns a database's file, and the number of the last migration that this file has had. `earlier` is that number at an earlier time.
 pub(super) async fn file_and_migration(
     client: &Client,
     database: &SqlDatabase,
-    mut migration: u64,
+    earlier: Option<u64>,
 ) -> Result<(Bytes, u64), ClientError> {
+    let last_migration = || async {
+        Ok::<_, ClientError>(client.describe_database(database.clone()).await?.info.unwrap_or_default().migration)
+    };
+    let mut migration = match earlier {
+        Some(migration) => migration,
+        None => last_migration().await?,
+    };
     loop {
         let request = SqlExportRequest { database: Some(database.clone()), ..Default::default() };
         let file = client.export_database(request).await?;
         // If the database was upgraded meanwhile, the number may not belong to the file, and an import would repeat a migration.
-        let now = client.describe_database(database.clone()).await?.info.unwrap_or_default().migration;
+        let now = last_migration().await?;
         if std::mem::replace(&mut migration, now) == now {
             return Ok((file, migration));
         }

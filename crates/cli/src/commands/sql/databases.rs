@@ -146,7 +146,7 @@ pub(super) async fn export(global: &Global, database: SqlDatabase, path: &Path, 
     let (client, consistency) = (global.client().await?, ReadConsistency::from(consistency));
     let (file, last_migration) = match consistency {
         ReadConsistency::Linearizable => {
-            let (file, migration) = file_and_migration(&client, &database, 0).await?;
+            let (file, migration) = file_and_migration(&client, &database, None).await?;
             (file, Some(migration))
         }
         // Only the leader tells the number, and a weaker read must work without it.

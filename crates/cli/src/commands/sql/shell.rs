@@ -290,7 +290,7 @@ impl Shell {
                 Err(error) if error.reason() == Some(Reason::DatabaseNotFound) => {}
                 Err(error) => self.tell(error.into(), false),
             },
-            [".dump"] => match file_and_migration(&self.client, &self.database, 0).await {
+            [".dump"] => match file_and_migration(&self.client, &self.database, None).await {
                 Ok((file, migration)) => dump::dump(&file, migration, &mut BufWriter::new(io::stdout().lock()))
                     .map_err(|error| {
                         error.downcast::<io::Error>().map_or_else(CommandError::from, CommandError::from)
