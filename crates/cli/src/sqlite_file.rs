@@ -20,7 +20,6 @@ const SUFFIXES: [&str; 3] = ["", "-wal", "-journal"];
 /// The position of a byte in the file's header, and its value in WAL mode.
 const READ_VERSION_AT: usize = 19;
 const WAL_MODE: u8 = 2;
-const PAGE_SIZE_AT: usize = 16;
 
 /// The first bytes of a WAL file. The fourth tells the byte order of its checksums.
 const WAL_MAGIC: [u8; 3] = [0x37, 0x7f, 0x06];
@@ -72,12 +71,8 @@ fn read_database(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
 
 /// Whether a file consists of whole pages.
 fn is_whole(path: &Path, header: &[u8]) -> Result<bool> {
-    // The largest size, 65,536, is stored as 1.
-    let page_bytes = match u16::from_be_bytes([header[PAGE_SIZE_AT], header[PAGE_SIZE_AT + 1]]) {
-        1 => 1 << 16,
-        bytes => u64::from(bytes),
-    };
-    Ok(fs::metadata(path)?.len().is_multiple_of(page_bytes))
+    let file_bytes = fs::metadata(path)?.len();
+    Ok(cirrus_sql::page_bytes(header).is_some_and(|page_bytes| file_bytes.is_multiple_of(page_bytes as u64)))
 }
 
 /// Reads the database as one of SQLite's readers, which sees a snapshot even while others write.

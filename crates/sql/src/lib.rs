@@ -82,4 +82,4 @@ pub use sphivedb_config::SphivedbConfig;
 pub use statement::{Cell, Column, Parameters, Part, ResultSet, Statement, TakeParts};
 pub use statistics::Statistics;
 pub use stored::{Stored, decode_entry};
-pub use transfer::{GENERATION, IDLE_MS, Import, ImportPart, export};
+pub use transfer::{GENERATION, IDLE_MS, Import, ImportPart, export, page_bytes};

@@ -260,7 +260,8 @@ fn check_header(file: &[u8]) -> Result<usize, Failure> {
     Ok(page_bytes)
 }
 
-fn page_bytes(file: &[u8]) -> Option<usize> {
+/// Returns the size of a page, from the first bytes of a database file. `None` if they state no valid size.
+pub fn page_bytes(file: &[u8]) -> Option<usize> {
     let stored = u16::from_be_bytes([*file.get(PAGE_BYTES_AT)?, *file.get(PAGE_BYTES_AT + 1)?]);
     match stored {
         1 => Some(65_536),

@@ -13,7 +13,7 @@ use cirrus_proto::{Failure, Reason, ShardMap};
 use tokio::time::Instant;
 
 use super::coverage::Coverage;
-use super::cut::Cut;
+use super::cut::{Cut, until_ms};
 use super::requests::begin_backup;
 use super::{Archiver, base};
 use crate::history::replicas::REQUEST_BOUND;
@@ -34,10 +34,6 @@ pub(super) struct Reports {
     pub(super) restorable_until_ms: Option<u64>,
 }
 
-fn until_ms(report: &ShardArchiving) -> u64 {
-    report.backup.as_ref().and_then(|backup| backup.log).map_or(0, |log| log.until_ms)
-}
-
 impl ClusterNode {
     /// Asks all nodes. Leaves out those that do not answer.
     pub(super) async fn archiving_reports(&self, archive_id: u64, is_completing: bool) -> Reports {
@@ -56,7 +52,7 @@ impl ClusterNode {
                         .entry(shard.backup.as_ref().map_or(0, |backup| end_of(backup).shard_id))
                         .or_default();
                     // A deposed leader may still report.
-                    if until_ms(known) <= until_ms(&shard) {
+                    if known.backup.as_ref().map(until_ms) <= shard.backup.as_ref().map(until_ms) {
                         *known = shard;
                     }
                 }

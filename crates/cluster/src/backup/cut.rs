@@ -19,7 +19,8 @@ pub(super) struct Cut {
     included: Vec<LogCursor>,
 }
 
-fn until_ms(part: &ShardBackup) -> u64 {
+/// Returns the time up to which a shard is archived.
+pub(super) fn until_ms(part: &ShardBackup) -> u64 {
     part.log.map_or(0, |log| log.until_ms)
 }
 

@@ -99,19 +99,17 @@ impl Reconciliation<'_> {
         if !self.node.evaluators.rights().keys().encrypts() {
             return Ok(());
         }
-        let mut generations = BTreeMap::new();
+        let mut stored = Vec::new();
         for shard_id in 1..=self.node.shard_count() {
             let mut next_key = Some(Bytes::from_static(erasures::PREFIX));
             while let Some(start) = next_key.filter(|key| key.starts_with(erasures::PREFIX)) {
                 let request = ReadState { table: Table::Meta.into(), start, ..ReadState::default() };
                 let page = self.node.ask_leader(shard_id, Kind::ReadState(request)).await?.page.unwrap_or_default();
-                for (leaf, generation) in page.pairs.iter().filter_map(erasures::stored_by) {
-                    generations.entry(leaf).and_modify(|known| *known = generation.max(*known)).or_insert(generation);
-                }
+                stored.extend(page.pairs.iter().filter_map(erasures::stored_by));
                 next_key = page.next_key;
             }
         }
-        self.node.repeat_erasures(generations).await
+        self.node.repeat_erasures(&stored).await
     }
 
     /// Makes every shard require the catalog as it is now. This is a write to each of them.

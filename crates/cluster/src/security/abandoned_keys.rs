@@ -58,11 +58,12 @@ impl ClusterNode {
             keys.insert(file.cluster_key_id.clone(), own);
             Ok(true)
         };
-        let known: StoredEncryption = self.record()?;
-        let mut wanted = known.clone();
+        let known = self.record::<StoredEncryption>()?.cluster_keys;
+        let mut wanted = StoredEncryption { cluster_keys: known.clone(), ..Default::default() };
         register(&mut wanted)?;
-        if wanted == known || !self.is_registered() {
-            return Ok(wanted == known);
+        let is_listed = wanted.cluster_keys == known;
+        if is_listed || !self.is_registered() {
+            return Ok(is_listed);
         }
         Ok(self.change_record(Instant::now() + UPKEEP_BOUND, register).await?.0)
     }

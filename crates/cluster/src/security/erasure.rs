@@ -91,12 +91,12 @@ impl ClusterNode {
     }
 
     /// Repeats those of these erasures that the catalog lacks.
-    pub(crate) async fn repeat_erasures(&self, generations: BTreeMap<u64, u32>) -> Result<(), Failure> {
+    pub(crate) async fn repeat_erasures(&self, generations: &[(u64, u32)]) -> Result<(), Failure> {
         self.learn_rights(Instant::now() + REQUEST_BOUND).await?;
         let known = self.record::<StoredEncryption>()?.generations;
         if generations.iter().any(|(leaf, generation)| known.get(leaf) < Some(generation)) {
             tracing::warn!("the catalog has lost an erasure, and repeats it: copy the key ring again");
-            self.next_key_ring(|record| add_erasures(record, generations.clone())).await?;
+            self.next_key_ring(|record| add_erasures(record, generations.iter().copied())).await?;
         }
         Ok(())
     }
