@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_tests::backups::{files_below, wait_archived};
-use cirrus_tests::cluster::TestCluster;
+use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::check_replicated;
 use cirrus_tests::wait::eventually;
@@ -101,5 +101,36 @@ async fn two_survivors_of_five_go_on_if_every_shard_has_a_replica() -> TestResul
     let client = cluster.client(true).await?;
     eventually("the cluster is whole again", async || check_replicated(&client, &[first, second, 6]).await).await?;
     cluster.identical_replicas(vec![]).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recover_reports_an_unread_archive_and_its_own_interruption() -> TestResult {
+    let mut cluster = TestCluster::start(ClusterOptions { shards: 1, faults: true, ..Default::default() }).await?;
+    let (cirrus, url) = (cluster.command_line(), cluster.begin_archive().await?);
+    cluster.identical_replicas(vec![]).await?;
+    cluster.kill9(1).await?;
+    cluster.kill9(3).await?;
+    std::fs::rename(&url, format!("{url}.away"))?;
+    let plan = cirrus.succeeds(&["recover"]).await?;
+    assert!(plan.contains("unknown") && plan.contains("may have more, but cannot be read"), "{plan}");
+
+    // The node dies once the catalog has lost its other voters, and before the layout says why.
+    let recover = ["recover", "--lost", "1,3", "--accept-data-loss"];
+    cluster.kill_at("goes on without the lost replicas")?;
+    tokio::select! {
+        run = cirrus.run(&recover) => panic!("the recovery was not interrupted: {run:?}"),
+        killed = cluster.killed() => assert_eq!(killed?, 2),
+    }
+    cluster.start_again(2)?;
+    eventually("the interruption is reported", async || {
+        let plan = cirrus.run(&["recover", "-o", "json"]).await?;
+        ensure!(serde_json::from_str::<serde_json::Value>(&plan.output)?["was_interrupted"] == true, "{plan:?}");
+        Ok(())
+    })
+    .await?;
+    cirrus.succeeds(&recover).await?;
+    cluster.client(true).await?.put("key", "after").await?;
+    assert_eq!(cirrus.json(&["recover"]).await?["was_interrupted"], false);
     Ok(())
 }

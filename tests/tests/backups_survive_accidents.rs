@@ -1,9 +1,13 @@
-//! A wrong clock does not move a change to another moment, a full disk does not stop a backup, and a restore waits for free space.
+//! A wrong clock does not move a change to another moment, a full disk does not stop a backup, and a restore waits for free space. A backup
+//! that was stopped is not called complete, and a damaged file does not stop the later ones.
 
-use anyhow::{Result, ensure};
-use cirrus_tests::backups::{moment, wait_archived};
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use cirrus_tests::backups::{files_below, moment, wait_archived};
 use cirrus_tests::cluster::{ClusterOptions, Fault, TestCluster};
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::placement::set;
 use cirrus_tests::wait::eventually;
 
 use crate::operators_see_what_is_wrong::wait_for_warning;
@@ -54,5 +58,55 @@ async fn such_as_a_wrong_clock_and_full_disks() -> TestResult {
     };
     tokio::try_join!(cirrus.succeeds(&restore), free_space)?;
     assert_eq!(cirrus.succeeds(&["get", "key"]).await?.trim(), "before");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopped_backup_is_not_taken_for_an_earlier_one_with_its_number() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 1).await?;
+    let (cirrus, url) = (cluster.command_line(), cluster.directory()?.join("nightly").to_string_lossy().into_owned());
+    let create = ["backup", "create", &url, "--once"];
+    cirrus.json(&create).await?;
+    std::fs::rename(&url, format!("{url}-yesterday"))?;
+    // At this rate, the copy takes half a minute.
+    set(&client, "backup_mib_per_second", 1).await?;
+    for number in 0..32 {
+        client.put(format!("large{number}"), "x".repeat(1_000_000)).await?;
+    }
+    let stop = async {
+        eventually("the copy has begun", async || {
+            ensure!(Path::new(&url).join("bases/1").exists());
+            Ok(())
+        })
+        .await?;
+        cirrus.json(&["backup", "stop", &url]).await
+    };
+    let (refusal, _) = tokio::try_join!(cirrus.fails(&create), stop)?;
+    assert!(refusal.contains("the backup was stopped"), "{refusal}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: small segments are merged only once there are 64"]
+async fn a_damaged_small_segment_is_followed_by_a_new_backup() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 1).await?;
+    let url = cluster.begin_archive().await?;
+    let segment = eventually("the log has segments", async || {
+        client.put("key", "value").await?;
+        files_below(&Path::new(&url).join("log/1"))?.into_iter().nth(4).context("too few")
+    })
+    .await?;
+    std::fs::write(segment, "damaged")?;
+    eventually("a new backup is made", async || {
+        client.put("key", "value").await?;
+        ensure!(client.backup_status().await?.recent.last().is_some_and(|backup| backup.automatic));
+        Ok(())
+    })
+    .await?;
+    client.put("key", "last").await?;
+    wait_archived(&cluster).await?;
+    let (heir, _) = TestCluster::with_shape(1, 1).await?;
+    heir.command_line().json(&["restore", &url]).await?;
+    assert_eq!(heir.contents().await?, cluster.contents().await?);
     Ok(())
 }

@@ -48,6 +48,11 @@ const SCRIPTS: &[(&str, &str, &str)] = &[
         "",
     ),
     ("INSERT INTO t VALUES (7); SELECT 1; INSERT INTO t VALUES (last_insert_rowid() + 1);", "1,2,7,8", ""),
+    (
+        "CREATE TRIGGER g AFTER DELETE ON t BEGIN INSERT INTO t VALUES (last_insert_rowid() + 5); END; DELETE FROM t WHERE n = 1;",
+        "2,7",
+        "",
+    ),
     ("DELETE FROM t WHERE n = 1; INSERT INTO t VALUES (changes());", "2", "changes()"),
     ("BEGIN; DELETE FROM t; INSERT INTO t VALUES (changes()); COMMIT;", "2", ""),
     ("INSERT INTO t VALUES (length('a\r\nb'));", "1,2,4", ""),
