@@ -4,6 +4,15 @@
 //! the state machine that applies them. It contains no Lua, SQL or public API: an [`Evaluator`] runs commands, using the engine's
 //! `Transaction`.
 //!
+//! | folder | contents |
+//! | --- | --- |
+//! | `replication` | all replicas of the node: starts, restarts and removes them, and answers peers' requests to them |
+//! | `shard` | one replica: its mailbox, executor, reads and members |
+//! | `raft` | openraft's types and traits: log, state machine and network |
+//! | `snapshot` | takes and sends snapshots, and decides how much log to keep |
+//! | `transport` | links and gRPC connections to other nodes, and what is known about these peers |
+//! | `health` | the condition of clocks, disks and links |
+//!
 //! The path of a write through this crate:
 //!
 //! ```text
@@ -20,75 +29,31 @@
 //! Next, read `cirrus-evaluator`, which this crate calls through the trait [`Evaluator`], and then `cirrus-storage`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
-mod append_window;
-mod applied_index;
-mod backoff;
-mod channel;
-mod clock;
-mod completions;
-mod connectivity;
-mod contacts;
-mod convert;
-mod disk_health;
-mod disk_space;
-mod evaluation;
-mod evaluator;
-mod executor;
-mod failover;
-mod followers;
-mod groups;
-mod leader_contact;
-mod leaders;
-mod lease;
-mod link;
-mod links;
-mod load;
-mod log;
-mod mailbox;
-mod membership;
-mod network;
+mod health;
 mod node;
-mod node_channels;
-mod outbox;
-mod ownership;
-mod peer_records;
-mod peers;
-mod positions;
-mod read_index;
+mod raft;
 mod replication;
-mod retention;
-mod serve;
 mod shard;
-mod sleep;
 mod snapshot;
-mod snapshot_transfer;
-mod split;
-mod state_hash;
-mod state_machine;
 mod state_view;
-#[cfg(test)]
-mod storage_suite;
 mod timing;
-mod transfer_budget;
-mod trimming;
-mod types;
-mod wire;
+mod transport;
 
-pub use backoff::Backoff;
-pub use channel::{Windows, channel};
-pub use clock::{NodeClock, ShardClock, wall_clock};
-pub use connectivity::Connectivity;
-pub use convert::Malformed;
-pub use disk_health::DiskHealth;
-pub use disk_space::ReadDiskUsage;
-pub use evaluation::is_final;
-pub use evaluator::{Evaluated, Evaluator, Place, Stopped};
-pub use load::Load;
-pub use mailbox::{CommandResult, Executed};
+pub use health::clock::{NodeClock, ShardClock, wall_clock};
+pub use health::connectivity::Connectivity;
+pub use health::disk_health::DiskHealth;
+pub use health::disk_space::ReadDiskUsage;
 pub use node::{Incarnation, Node};
-pub use node_channels::{NodeChannel, NodeChannels, Recipient};
+pub use raft::convert::Malformed;
 pub use replication::{MakeEvaluator, Replication, ReplicationConfig, WantedReplica};
+pub use shard::evaluation::is_final;
+pub use shard::evaluator::{Evaluated, Evaluator, Place, Stopped};
+pub use shard::load::Load;
+pub use shard::mailbox::{CommandResult, Executed};
 pub use shard::{LeaderView, Shard, ShardReport, Submitted};
 pub use state_view::{MemoryView, SnapshotView, StateView};
 pub use timing::Timing;
-pub use wire::{LINK_FIRST_BYTE, MESSAGE_BYTES_MAX, fuzz_link};
+pub use transport::backoff::Backoff;
+pub use transport::channel::{Windows, channel};
+pub use transport::node_channels::{NodeChannel, NodeChannels, Recipient};
+pub use transport::wire::{LINK_FIRST_BYTE, MESSAGE_BYTES_MAX, fuzz_link};

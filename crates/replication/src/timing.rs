@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::leader_contact::Patience;
+use crate::shard::leader_contact::Patience;
 
 /// How long a leader may be silent before it counts as gone, as a multiple of the maximum election timeout. A new leader is elected within
 /// two of these timeouts, or within four if the votes were split twice.

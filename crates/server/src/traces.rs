@@ -25,8 +25,8 @@ const TRACED: [&str; 5] = [
     module_path!(),
     "cirrus_server::edge",
     "cirrus_server::scan",
-    "cirrus_replication::evaluation",
-    "cirrus_replication::executor",
+    "cirrus_replication::shard::evaluation",
+    "cirrus_replication::shard::executor",
 ];
 /// How long a stopping node waits for the collector.
 const FLUSH_BOUND: Duration = Duration::from_secs(2);

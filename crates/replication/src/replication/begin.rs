@@ -12,11 +12,11 @@ use futures::future::BoxFuture;
 
 use super::split::prepare_log;
 use super::{Replication, WantedReplica, supervise};
-use crate::lease::Lease;
-use crate::link::Target;
-use crate::log::until_durable;
+use crate::raft::lease::Lease;
+use crate::raft::log::until_durable;
+use crate::raft::splits::Splits;
 use crate::shard::Shard;
-use crate::split::Splits;
+use crate::transport::link::Target;
 
 /// How long reads may continue on a replica that is being replaced.
 const RETIRED_WITHIN: Duration = Duration::from_secs(10);

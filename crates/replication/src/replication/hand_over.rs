@@ -8,7 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{Instant, timeout_at};
 
 use super::Replication;
-use crate::read_index::is_quorum;
+use crate::shard::read_index::is_quorum;
 use crate::shard::{LeaderView, Shard};
 
 /// Time limit for a voter to become leader. A healthy voter needs only a few milliseconds.

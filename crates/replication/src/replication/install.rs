@@ -10,13 +10,13 @@ use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 use super::Replication;
-use crate::convert::{log_id_to_pb, vote_to_pb};
-use crate::groups::Found;
-use crate::link::Target;
+use crate::raft::convert::{log_id_to_pb, vote_to_pb};
+use crate::raft::types::{AppendRequest, LogId, Vote};
+use crate::replication::groups::Found;
 use crate::shard::Shard;
-use crate::snapshot::SnapshotSource;
-use crate::snapshot_transfer::{Received, Recipient, receive};
-use crate::types::{AppendRequest, LogId, Vote};
+use crate::snapshot::source::SnapshotSource;
+use crate::snapshot::transfer::{Received, Recipient, receive};
+use crate::transport::link::Target;
 
 /// Time limit for applying the entries up to a split. After that, the leader sends the snapshot again.
 const SPLIT_BOUND: Duration = Duration::from_secs(60);

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use tokio::time::Instant;
 
 use super::Replication;
-use crate::channel::Windows;
-use crate::connectivity::Connectivity;
-use crate::contacts::Way;
-use crate::node_channels::NodeChannels;
+use crate::health::connectivity::Connectivity;
+use crate::health::contacts::Way;
+use crate::transport::channel::Windows;
+use crate::transport::node_channels::NodeChannels;
 
 impl Replication {
     /// Returns a new set of gRPC connections to the other nodes.

@@ -10,8 +10,8 @@ use cirrus_storage::EncodedEntry;
 use prost::Message as _;
 
 use super::Replication;
-use crate::convert::membership_from_pb;
-use crate::log::until_durable;
+use crate::raft::convert::membership_from_pb;
+use crate::raft::log::until_durable;
 use crate::shard::Shard;
 
 /// How long it may take a replica to conclude that its leader is gone.

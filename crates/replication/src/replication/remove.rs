@@ -9,8 +9,8 @@ use cirrus_proto::{Failure, feature_level};
 use cirrus_storage::remove_directory;
 
 use super::Replication;
-use crate::log::until_durable;
-use crate::membership::added_at;
+use crate::raft::log::until_durable;
+use crate::shard::membership::added_at;
 
 impl Replication {
     /// Whether this node has a replica of the shard on its disk, whether or not it runs.

@@ -15,9 +15,9 @@ use cirrus_storage::{ShardLog, ShardState, StorageError};
 use futures::FutureExt as _;
 
 use super::Replication;
-use crate::log::until_durable;
+use crate::raft::log::until_durable;
+use crate::raft::splits::{BeginChild, Child};
 use crate::shard::Shard;
-use crate::split::{BeginChild, Child};
 
 /// The pause between two requests for votes, apart from round trips. The other replicas begin at about the same time as this one.
 const TURN: Duration = Duration::from_millis(10);

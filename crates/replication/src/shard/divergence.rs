@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 
 use super::Shard;
-use crate::types::{AppendRequest, LogId};
+use crate::raft::types::{AppendRequest, LogId};
 
 impl Shard {
     /// Checks a leader's request. After a contradiction, the replica takes no further part in its group.

@@ -12,8 +12,8 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use prost::Message as _;
 
 use super::Shard;
-use crate::convert::membership_to_pb;
-use crate::state_machine::admits;
+use crate::raft::convert::membership_to_pb;
+use crate::raft::state_machine::admits;
 
 /// The size of the entries that one call reads, unless the first one is larger.
 const READ_BYTES: usize = 1 << 20;

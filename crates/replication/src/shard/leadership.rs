@@ -7,9 +7,9 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::watch;
 
 use super::LeaderView;
-use crate::links::Links;
-use crate::mailbox::{Mailbox, Message};
-use crate::types::Group;
+use crate::raft::types::Group;
+use crate::shard::mailbox::{Mailbox, Message};
+use crate::transport::links::Links;
 
 /// Notifies the executor when this replica starts or stops leading, and announces the shard's leader through `leader`.
 pub(super) async fn follow_leadership(

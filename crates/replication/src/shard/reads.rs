@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Shard;
-use crate::read_index::no_quorum;
+use crate::shard::read_index::no_quorum;
 use crate::state_view::MemoryView;
 
 const SPLIT_POLL: Duration = Duration::from_millis(2);

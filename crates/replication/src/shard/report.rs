@@ -6,8 +6,8 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 use super::Shard;
-use crate::link::Target;
 use crate::node::Node;
+use crate::transport::link::Target;
 
 /// A replica's status.
 #[derive(Clone, Debug, Default)]

@@ -7,8 +7,8 @@ use cirrus_proto::{Failure, Reason};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::executor::outcome_unknown;
-use crate::mailbox::CommandResult;
+use crate::shard::executor::outcome_unknown;
+use crate::shard::mailbox::CommandResult;
 
 /// A command that was queued for the executor.
 pub struct Submitted {

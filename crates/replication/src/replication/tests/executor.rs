@@ -16,11 +16,11 @@ use tokio::time::Instant;
 use super::{
     DiskStall, HALF_WRITTEN, QUICK, REFUSED, SLOW, Settings, TestNode, increment, incremented, put, soon, until, value,
 };
-use crate::evaluation::OWN_TIME_TARGET;
-use crate::executor::IN_FLIGHT_MAX;
+use crate::raft::state_machine::read_fence;
+use crate::raft::types::{ApplyOutcome, Completion, ProposalBytes};
 use crate::shard::Shard;
-use crate::state_machine::read_fence;
-use crate::types::{ApplyOutcome, Completion, ProposalBytes};
+use crate::shard::evaluation::OWN_TIME_TARGET;
+use crate::shard::executor::IN_FLIGHT_MAX;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_see_effects_in_flight_and_are_answered_once_these_are_durable_and_applied() {

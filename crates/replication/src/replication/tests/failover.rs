@@ -10,8 +10,8 @@ use openraft::raft::TransferLeaderRequest;
 use tokio::time::Instant;
 
 use super::{BOUND, Cluster, Settings, put, soon, until};
-use crate::convert::vote_to_pb;
-use crate::link::Target;
+use crate::raft::convert::vote_to_pb;
+use crate::transport::link::Target;
 
 /// Starts three nodes, led by the first, in which no timeout starts an election.
 async fn without_timeouts() -> Cluster {

@@ -14,8 +14,8 @@ use super::{
     BOUND, Cluster, DiskStall, HALF_WRITTEN, PANICS, PANICS_APART, Settings, TestNode, increment, incremented, put,
     soon, until, value,
 };
-use crate::followers::Followers;
-use crate::network::NetworkFactory;
+use crate::raft::network::NetworkFactory;
+use crate::snapshot::followers::Followers;
 
 static METRICS: LazyLock<PrometheusHandle> = LazyLock::new(|| PrometheusBuilder::new().install_recorder().unwrap());
 

@@ -3,11 +3,11 @@
 use openraft::storage::RaftLogReader as _;
 
 use super::{BOUND, Cluster, Settings, TestNode, until, value};
-use crate::link::Target;
-use crate::log::LogStore;
-use crate::snapshot::{OwnState, SnapshotSource};
-use crate::snapshot_transfer;
-use crate::types::{AppendRequest, SnapshotMeta};
+use crate::raft::log::LogStore;
+use crate::raft::types::{AppendRequest, SnapshotMeta};
+use crate::snapshot::source::{OwnState, SnapshotSource};
+use crate::snapshot::transfer;
+use crate::transport::link::Target;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_applies_the_entries_after_a_snapshot_that_arrives_late() {
@@ -36,8 +36,7 @@ async fn a_follower_applies_the_entries_after_a_snapshot_that_arrives_late() {
     let last = entries.last().map(|entry| entry.log_id);
     let target = Target { shard_id: replica.id(), replica_id: replica.replica_id() };
     let send_snapshot = async || {
-        snapshot_transfer::send(source.links(), &follower.member(), target, vote, meta.clone(), None, files.clone())
-            .await
+        transfer::send(source.links(), &follower.member(), target, vote, meta.clone(), None, files.clone()).await
     };
 
     let append = AppendRequest { vote, prev_log_id: None, entries, leader_commit: None };

@@ -41,12 +41,12 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{MakeEvaluator, Replication, ReplicationConfig, WantedReplica};
-use crate::evaluator::{Evaluated, Evaluator, Place, Stopped};
-use crate::mailbox::Executed;
 use crate::node::Node;
 use crate::shard::Shard;
+use crate::shard::evaluator::{Evaluated, Evaluator, Place, Stopped};
+use crate::shard::mailbox::Executed;
 use crate::timing::Timing;
-use crate::wire::{LINK_FIRST_BYTE, MESSAGE_BYTES_MAX};
+use crate::transport::wire::{LINK_FIRST_BYTE, MESSAGE_BYTES_MAX};
 use gateway::Gateway;
 use service::NodeService;
 

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use crate::node::{Incarnation, Node};
-use crate::wire::{self, MessageReader};
+use crate::transport::wire::{self, MessageReader};
 
 use super::{BOUND, Cluster, Settings, TestNode, put, soon, until, value};
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 use cirrus_proto::{Failure, Reason};
 
 use super::{BOUND, Cluster, Settings, TestNode, until};
-use crate::link::Target;
-use crate::peers::OLDER_COPY;
 use crate::replication::WantedReplica;
+use crate::transport::link::Target;
+use crate::transport::peers::OLDER_COPY;
 
 const CHANGE_BOUND: Duration = Duration::from_secs(5);
 

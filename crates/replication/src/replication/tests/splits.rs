@@ -10,11 +10,11 @@ use openraft::storage::RaftLogReader as _;
 use tokio::time::Instant;
 
 use super::{BOUND, Cluster, Settings, TestNode, put, soon, until, value};
-use crate::link::Target;
-use crate::log::LogStore;
-use crate::snapshot::{OwnState, SnapshotSource};
-use crate::snapshot_transfer;
-use crate::types::{AppendRequest, SnapshotMeta};
+use crate::raft::log::LogStore;
+use crate::raft::types::{AppendRequest, SnapshotMeta};
+use crate::snapshot::source::{OwnState, SnapshotSource};
+use crate::snapshot::transfer;
+use crate::transport::link::Target;
 
 /// Keys in the lower and in the upper half of the slots.
 const STAYS: &str = "bar";
@@ -71,7 +71,7 @@ async fn a_snapshot_does_not_skip_a_split_that_the_follower_has_acknowledged() {
     let append = AppendRequest { vote, prev_log_id: None, entries, leader_commit: None };
     assert!(follower.shard().group().append_entries(append).await.unwrap().is_success());
     let target = Target { shard_id: 1, replica_id: follower.shard().replica_id() };
-    snapshot_transfer::send(source.links(), &follower.member(), target, vote, meta, last_split, files).await.unwrap();
+    transfer::send(source.links(), &follower.member(), target, vote, meta, last_split, files).await.unwrap();
 
     assert_eq!(value(&follower.shard(), STAYS).unwrap(), "later");
     assert_eq!(value(&follower.replication.shard(2).unwrap(), MOVES).unwrap(), "kept");

@@ -1,0 +1,7 @@
+//! The condition of the nodes' clocks, disks and links. Nodes report it to each other in their pings.
+
+pub(crate) mod clock;
+pub(crate) mod connectivity;
+pub(crate) mod contacts;
+pub(crate) mod disk_health;
+pub(crate) mod disk_space;

@@ -1,0 +1,336 @@
+//! Implements openraft's network interface, with a client for each shard and peer. All clients share the node's links.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use cirrus_proto::internal::v1 as pb;
+use cirrus_proto::internal::v1::link_frame::Body;
+use futures::{Stream, StreamExt as _};
+use openraft::OptionalSend;
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{
+    Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory,
+};
+use openraft::raft::{SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use crate::node::Node;
+use crate::raft::append_window::{AppendWindow, entry_bytes};
+use crate::raft::convert::{
+    append_result_from_pb, append_to_pb, log_id_from_pb, log_id_to_pb, required_vote, vote_to_pb,
+};
+use crate::raft::lease::Lease;
+use crate::raft::types::{AppendRequest, StreamAppendResult, TypeConfig, Vote};
+use crate::shard::membership::added_at;
+use crate::snapshot::budget::TransferBudget;
+use crate::snapshot::followers::Followers;
+use crate::snapshot::source::SnapshotSource;
+use crate::transport::link::{Call, LinkDown, PeerLink, Target};
+use crate::transport::links::Links;
+
+/// How long an append stream waits for a link that is down. Each failed attempt costs a read of up to a megabyte from the log.
+const LINK_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How often it checks the link in this time.
+const LINK_WAIT_PAUSE: Duration = Duration::from_millis(20);
+
+type AppendResults<'s> = BoxStream<'s, Result<StreamAppendResult, RPCError<TypeConfig>>>;
+
+/// Creates the clients of one shard.
+pub(crate) struct NetworkFactory {
+    pub(crate) shard_id: u32,
+    pub(crate) links: Arc<Links>,
+    pub(crate) followers: Arc<Followers>,
+    pub(crate) lease: Arc<Lease>,
+}
+
+impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
+    type Network = Network;
+
+    async fn new_client(&mut self, target: u64, node: &Node) -> Network {
+        self.client(target, node, false)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &Node) -> Network {
+        self.client(target, node, true)
+    }
+}
+
+impl NetworkFactory {
+    fn client(&self, target: u64, node: &Node, single: bool) -> Network {
+        let target = Target { shard_id: self.shard_id, replica_id: target };
+        let (links, followers) = (self.links.clone(), self.followers.clone());
+        Network {
+            target,
+            node: node.clone(),
+            link: self.links.to(node),
+            links,
+            term: followers.term(),
+            followers,
+            lease: self.lease.clone(),
+            single,
+        }
+    }
+}
+
+/// One shard's client to one peer.
+pub(crate) struct Network {
+    target: Target,
+    node: Node,
+    link: Arc<PeerLink>,
+    links: Arc<Links>,
+    followers: Arc<Followers>,
+    lease: Arc<Lease>,
+    /// The replica's term when this client was created.
+    term: u64,
+    /// Whether this client only sends heartbeats. If so, each of its streams has a single request, which is sent as one call with one
+    /// answer.
+    single: bool,
+}
+
+fn unreachable(error: LinkDown) -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::new(&error))
+}
+
+fn unexpected(what: &str) -> RPCError<TypeConfig> {
+    RPCError::Network(NetworkError::from_string(format!("unexpected answer to {what}")))
+}
+
+fn append_result(links: &Links, target: Target, body: Body) -> Result<StreamAppendResult, RPCError<TypeConfig>> {
+    match body {
+        Body::Gone(_) => {
+            links.set_gone(target);
+            Err(RPCError::Unreachable(Unreachable::from_string("the replica lost its data")))
+        }
+        Body::AppendResponse(response) | Body::HeartbeatResponse(response) => {
+            links.set_answering(target);
+            append_result_from_pb(response).map_err(|problem| RPCError::Unreachable(Unreachable::from_string(problem)))
+        }
+        Body::Failed(problem) => Err(RPCError::Unreachable(Unreachable::from_string(problem))),
+        _ => Err(unexpected("an append")),
+    }
+}
+
+impl Network {
+    async fn append_once(
+        &self,
+        request: AppendRequest,
+        bound: Duration,
+    ) -> Result<StreamAppendResult, RPCError<TypeConfig>> {
+        let (body, sent) = (Body::Heartbeat(append_to_pb(request)), Instant::now());
+        let answer = self.link.ask(self.target, body, bound).await.map_err(unreachable)?;
+        let result = append_result(&self.links, self.target, answer)?;
+        Ok(result.inspect(|_| self.lease.note_accepted(self.target.replica_id, sent)))
+    }
+
+    async fn ask_vote(
+        &self,
+        request: VoteRequest<TypeConfig>,
+        pre_vote: bool,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if !pre_vote && !request.leadership_transfer {
+            self.lease.until_expired().await;
+        }
+        metrics::counter!("cirrus_vote_requests_total").increment(1);
+        let body = Body::Vote(pb::VoteRequest {
+            vote: Some(vote_to_pb(&request.vote)),
+            last_log_id: request.last_log_id.as_ref().map(log_id_to_pb),
+            pre_vote,
+            leader_transfer: request.leadership_transfer,
+        });
+        match self.link.ask(self.target, body, option.hard_ttl()).await.map_err(unreachable)? {
+            Body::Gone(_) => {
+                self.links.set_gone(self.target);
+                Err(RPCError::Unreachable(Unreachable::from_string("the replica lost its data")))
+            }
+            Body::VoteResponse(response) => {
+                let vote = required_vote(&response.vote, "VoteResponse")
+                    .map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
+                Ok(VoteResponse::new(vote, response.last_log_id.as_ref().map(log_id_from_pb), response.granted))
+            }
+            _ => Err(unexpected("a vote")),
+        }
+    }
+}
+
+impl NetBackoff<TypeConfig> for Network {
+    fn backoff(&self) -> Option<Backoff> {
+        None
+    }
+}
+
+impl NetStreamAppend<TypeConfig> for Network {
+    fn stream_append<'s, S>(
+        &'s mut self,
+        mut input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<AppendResults<'s>, RPCError<TypeConfig>>>
+    where
+        S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
+    {
+        Box::pin(async move {
+            if self.single {
+                let Some(request) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
+                let result = self.append_once(request, option.hard_ttl()).await?;
+                return Ok(futures::stream::iter([Ok(result)]).boxed());
+            }
+            // openraft builds a request before it checks that it still leads. If the next leader has shortened the log, this fails one of
+            // its debug assertions.
+            let (followers, term) = (self.followers.clone(), self.term);
+            let mut input = futures::stream::poll_fn(move |context| match followers.term() == term {
+                true => input.poll_next_unpin(context),
+                false => Poll::Ready(None),
+            });
+            let gives_up = Instant::now() + LINK_WAIT_MAX;
+            while !self.link.is_connected() && Instant::now() < gives_up {
+                tokio::time::sleep(LINK_WAIT_PAUSE).await;
+            }
+            let (call, answers) = match self.link.open_appends() {
+                Ok(opened) => opened,
+                Err(down) => {
+                    // Read a request before failing: openraft only waits between attempts if its requests are read, and would otherwise
+                    // retry in a busy loop.
+                    input.next().await;
+                    return Err(unreachable(down));
+                }
+            };
+            let call = Arc::new(call);
+            self.followers.streams_to(self.target.replica_id, &call);
+            let window = Arc::new(AppendWindow::new(self.link.appends()));
+            let budget = self.links.budget().clone();
+            let pump = AbortOnDrop(tokio::spawn(pump(self.target, call.clone(), window.clone(), budget, input)));
+            let (links, lease, target) = (self.links.clone(), self.lease.clone(), self.target);
+            let stream = AppendStream { answers, call, window, links, lease, target, _pump: pump };
+            Ok(futures::stream::unfold(Some(stream), next_append_result).boxed())
+        })
+    }
+}
+
+struct AbortOnDrop(tokio::task::JoinHandle<()>);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Sends a stream's requests. Requests with entries do not wait for earlier answers, as long as the window has room.
+///
+/// A request without entries only informs the follower about a commit. It waits a few milliseconds for other frames to the same node, and
+/// is dropped if one of them is a later request on the same stream. It gets no answer, since the answer to later entries covers everything
+/// before them.
+async fn pump<S>(target: Target, call: Arc<Call>, window: Arc<AppendWindow>, budget: Arc<TransferBudget>, mut input: S)
+where
+    S: Stream<Item = AppendRequest> + Unpin,
+{
+    // The first request on a stream determines the follower's position, so it needs an answer even if it has no entries.
+    let mut probed = false;
+    while let Some(request) = input.next().await {
+        let silent = request.entries.is_empty() && probed;
+        // Only entries that are older than the replica count as a copy of the shard's data. New writes must never wait for the budget.
+        if request.entries.first().is_some_and(|entry| entry.log_id.index < added_at(target.replica_id)) {
+            budget.spend(entry_bytes(&request)).await;
+        }
+        if !silent {
+            window.enter(entry_bytes(&request)).await;
+        }
+        let body = Body::Append(pb::AppendRequest { silent, ..append_to_pb(request) });
+        if call.send(target, body).await.is_err() {
+            return;
+        }
+        probed = true;
+    }
+    // If the link has broken, the stream has ended anyway.
+    let _ = call.send(target, Body::AppendEnd(pb::Blank {})).await;
+}
+
+/// The answers to one append stream.
+struct AppendStream {
+    answers: mpsc::UnboundedReceiver<Body>,
+    call: Arc<Call>,
+    window: Arc<AppendWindow>,
+    links: Arc<Links>,
+    lease: Arc<Lease>,
+    target: Target,
+    _pump: AbortOnDrop,
+}
+
+async fn next_append_result(
+    stream: Option<AppendStream>,
+) -> Option<(Result<StreamAppendResult, RPCError<TypeConfig>>, Option<AppendStream>)> {
+    let mut stream = stream?;
+    match stream.answers.recv().await {
+        Some(Body::AppendEnd(_)) => None,
+        Some(body) => match append_result(&stream.links, stream.target, body) {
+            Ok(result) => {
+                if let Some(sent) = stream.window.answered().filter(|_| result.is_ok()) {
+                    stream.lease.note_accepted(stream.target.replica_id, sent);
+                }
+                Some((Ok(result), Some(stream)))
+            }
+            Err(error) => Some((Err(error), None)),
+        },
+        None => Some((Err(unreachable(stream.call.down())), None)),
+    }
+}
+
+impl NetVote<TypeConfig> for Network {
+    async fn vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.ask_vote(request, false, option).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.ask_vote(request, true, option).await
+    }
+}
+
+impl NetSnapshot<TypeConfig> for Network {
+    type SnapshotData = SnapshotSource;
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotSource>,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let transfer = self.followers.send_snapshot(self.target, &self.node, &self.links, vote, snapshot);
+        tokio::select! {
+            closed = cancel => Err(StreamingError::Closed(closed)),
+            result = transfer => result.map(SnapshotResponse::new).map_err(StreamingError::from),
+        }
+    }
+}
+
+impl NetTransferLeader<TypeConfig> for Network {
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let body = Body::TransferLeader(pb::TransferLeaderRequest {
+            from_leader: Some(vote_to_pb(request.from_leader())),
+            to_replica_id: *request.to_node_id(),
+            last_log_id: request.last_log_id().map(log_id_to_pb),
+        });
+        match self.link.ask(self.target, body, option.hard_ttl()).await.map_err(unreachable)? {
+            Body::TransferLeaderResponse(response) if response.refused.is_empty() => Ok(Ok(())),
+            Body::TransferLeaderResponse(response) => {
+                Err(RPCError::Network(NetworkError::from_string(response.refused)))
+            }
+            _ => Err(unexpected("a leadership transfer")),
+        }
+    }
+}

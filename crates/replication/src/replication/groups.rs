@@ -1,0 +1,161 @@
+//! Finds the replicas that run on this node, for requests from peers and for `read_index`.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use cirrus_proto::internal::v1 as pb;
+use cirrus_storage::NodeLog;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use crate::replication::WantedReplica;
+use crate::shard::Shard;
+use crate::shard::read_index::LedShard;
+use crate::transport::link::Target;
+
+/// The node's replicas by shard.
+pub(crate) struct Groups {
+    running: RwLock<HashMap<u32, Arc<Shard>>>,
+    /// Replicas whose data is damaged or missing, with a description of the problem.
+    lost: Mutex<BTreeMap<u32, Lost>>,
+    /// The log, which records the last replica of each shard on this node.
+    log: Arc<NodeLog>,
+    /// Until this time, the node grants no votes; see [`Groups::may_vote`].
+    silent_until: Option<Instant>,
+    /// Reports the replicas that should be started on this node, because a leader already sends them entries.
+    wanted: mpsc::Sender<WantedReplica>,
+}
+
+struct Lost {
+    replica_id: u64,
+    problem: String,
+}
+
+/// The replica that a peer addresses, or the reason why there is none.
+pub(crate) enum Found {
+    Here(Arc<Shard>),
+    /// The replica was replaced, or its data is unusable.
+    Gone,
+    NotHere(String),
+}
+
+impl Groups {
+    pub(crate) fn new(log: Arc<NodeLog>, silent_until: Option<Instant>, wanted: mpsc::Sender<WantedReplica>) -> Self {
+        Groups { running: RwLock::default(), lost: Mutex::default(), log, silent_until, wanted }
+    }
+
+    pub(crate) fn get(&self, shard_id: u32) -> Option<Arc<Shard>> {
+        self.running.read().get(&shard_id).cloned()
+    }
+
+    pub(crate) fn all(&self) -> BTreeMap<u32, Arc<Shard>> {
+        self.running.read().iter().map(|(id, shard)| (*id, shard.clone())).collect()
+    }
+
+    pub(crate) fn insert(&self, shard: Arc<Shard>) {
+        self.lost.lock().remove(&shard.id());
+        self.running.write().insert(shard.id(), shard);
+    }
+
+    /// Drops what is known about a replica that the log has recorded as removed.
+    pub(crate) fn forget(&self, shard_id: u32) {
+        self.lost.lock().remove(&shard_id);
+    }
+
+    pub(crate) fn clear(&self) {
+        self.running.write().clear();
+    }
+
+    /// Records that a replica's data is unusable. The replica remains a member of the shard until a leader replaces it.
+    pub(crate) fn set_lost(&self, replica: Target, problem: String) {
+        self.running.write().remove(&replica.shard_id);
+        let lost = Lost { replica_id: replica.replica_id, problem };
+        self.lost.lock().insert(replica.shard_id, lost);
+    }
+
+    /// Returns what is wrong with each replica whose data is unusable, by shard.
+    pub(crate) fn lost(&self) -> BTreeMap<u32, String> {
+        self.lost.lock().iter().map(|(shard_id, lost)| (*shard_id, lost.problem.clone())).collect()
+    }
+
+    /// Finds the replica that a peer addresses. If it is not running but may be started, passes it to `wanted`.
+    pub(crate) fn find(&self, asked: Target, may_begin: bool) -> Found {
+        if self.has_log_failed() {
+            return Found::NotHere("the node's log has failed".to_owned());
+        }
+        let Target { shard_id, replica_id } = asked;
+        if let Some(shard) = self.get(shard_id) {
+            return match shard.replica_id().cmp(&replica_id) {
+                std::cmp::Ordering::Equal if !shard.takes_part() => {
+                    Found::NotHere("the replica has stopped".to_owned())
+                }
+                std::cmp::Ordering::Equal => Found::Here(shard),
+                std::cmp::Ordering::Greater => Found::Gone,
+                std::cmp::Ordering::Less => {
+                    if may_begin && shard.gives_way_to(replica_id) {
+                        // If the channel is full, the peer will ask again.
+                        let _ = self.wanted.try_send(WantedReplica(asked));
+                    }
+                    Found::NotHere(format!("replica {} of shard {shard_id} is here, and well", shard.replica_id()))
+                }
+            };
+        }
+        let lost = self.lost.lock().get(&shard_id).map(|lost| lost.replica_id);
+        let last = self.log.replica_id(shard_id);
+        // A removed replica is as gone as a lost one.
+        let lost = if self.log.is_removed(shard_id) { Some(last) } else { lost };
+        if lost.is_some_and(|lost| replica_id <= lost) || replica_id < last {
+            return Found::Gone;
+        }
+        // If the replica already exists on this node, it may have failed to start. Let it try again.
+        if may_begin && (lost.is_some() || last == 0 || last == replica_id) {
+            // If the channel is full, the peer will ask again.
+            let _ = self.wanted.try_send(WantedReplica(asked));
+        }
+        Found::NotHere(format!("replica {replica_id} of shard {shard_id} does not run here"))
+    }
+
+    /// Whether starting this replica would replace no other.
+    pub(crate) fn has_room_for(&self, replica: Target) -> bool {
+        [0, replica.replica_id].contains(&self.log.replica_id(replica.shard_id))
+    }
+
+    pub(crate) fn has_log_failed(&self) -> bool {
+        self.log.failure().is_some()
+    }
+
+    pub(crate) fn led(&self, shard_id: u32) -> Option<LedShard> {
+        self.running.read().get(&shard_id)?.led()
+    }
+
+    /// Returns the claimed leaderships that this node's replicas still support.
+    pub(crate) fn confirmed(&self, claimed: &pb::ConfirmLeader) -> Vec<pb::ConfirmedLeadership> {
+        let running = self.running.read();
+        let confirm = |claim: &pb::Leadership| {
+            let shard = running.get(&claim.shard_id)?;
+            let confirmed = pb::ConfirmedLeadership { shard_id: claim.shard_id, replica_id: shard.replica_id() };
+            shard.holds_to(claim.replica_id, claim.term).then_some(confirmed)
+        };
+        claimed.leaderships.iter().filter_map(confirm).collect()
+    }
+
+    /// Answers a shared heartbeat, and lets the replicas that confirm it sleep.
+    pub(crate) fn follow_idle(&self, claimed: &pb::ConfirmLeader) -> Vec<pb::ConfirmedLeadership> {
+        let confirm = |claim: &pb::Leadership| {
+            let shard = self
+                .get(claim.shard_id)
+                .filter(|shard| shard.replica_id() != claim.replica_id && shard.rests_at(claim))?;
+            shard.sleep().follow(claim.term);
+            Some(pb::ConfirmedLeadership { shard_id: claim.shard_id, replica_id: shard.replica_id() })
+        };
+        claimed.leaderships.iter().filter_map(confirm).collect()
+    }
+
+    /// Whether this node's replicas may vote. A restarted replica has forgotten which leader it granted a lease to, so it must not vote
+    /// until one election timeout has passed. Otherwise a new leader could be elected while the old one still serves lease reads, which
+    /// would be stale.
+    pub(crate) fn may_vote(&self) -> bool {
+        self.silent_until.is_none_or(|until| Instant::now() >= until)
+    }
+}

@@ -1,0 +1,412 @@
+//! Evaluates the waiting commands and collects their effects in one batch. Each command sees the shard's applied state, the effects in
+//! flight (proposed, but not applied yet), and the effects of earlier commands in its batch.
+//!
+//! If all commands of a batch are expected to be quick, they are evaluated on the executor's thread, since moving a batch to another thread
+//! costs more than evaluating most commands. But the executor's thread belongs to the runtime, whose threads also carry heartbeats and must
+//! not wait for users' code. A batch with a command that may run long is therefore evaluated on the shard's own thread: it moves there with
+//! everything that evaluation needs, and returns afterwards. If a command turns out to be slow on the executor's thread, or needs the disk,
+//! which may hang, it is stopped and evaluated again on the shard's thread.
+//!
+//! If a command panics, its client gets a final error, so that the command is not sent again to the next leader. The evaluator is dropped,
+//! and the next batch gets a new one. If the evaluator cannot be created or the thread cannot be started, the executor ends, and its group
+//! is restarted ([decision 28](../../../../docs/decisions/0028-a-panic-costs-its-command.md)).
+
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use cirrus_encryption::{KeyRing, is_sealed};
+use cirrus_engine::{Overlay, ShardHead, Transaction, View, record_of, split};
+use cirrus_machine::threads;
+use cirrus_proto::internal::v1 as pb;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, Reply};
+use cirrus_proto::limits::CurrentLimits;
+use cirrus_proto::{Failure, Reason};
+use cirrus_storage::ShardState;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::health::clock::ShardClock;
+use crate::shard::evaluator::{Evaluator, Place, Stopped};
+use crate::shard::mailbox::{CommandResult, Envelope, Places};
+use crate::state_view::{MemoryView, StateView};
+
+/// Maximum number of commands in one proposal.
+const BATCH_COMMANDS_MAX: usize = 512;
+/// A batch takes no further command once its effects have reached this size, in bytes.
+const BATCH_BYTES_TARGET: usize = 1024 * 1024;
+/// A batch on a runtime thread takes no further command once its evaluation has taken this long.
+const SHARED_TIME_TARGET: Duration = Duration::from_millis(2);
+/// A batch on the shard's own thread takes no further command once its evaluation has taken this long.
+pub(crate) const OWN_TIME_TARGET: Duration = Duration::from_millis(10);
+
+/// The executor's state for a term in which this replica leads.
+pub(crate) struct Leadership {
+    pub(crate) term: u64,
+    pub(crate) head: ShardHead,
+    /// The time in the last head that was stored, or that a proposal in flight will store.
+    pub(crate) stored_clock_ms: u64,
+    pub(crate) overlay: Overlay,
+    /// The sequence number of the last proposal that was passed to Raft.
+    pub(crate) sequence: u64,
+    /// Number of proposals in flight.
+    pub(crate) in_flight: usize,
+    /// The sequence number of the last proposal that splits the shard.
+    pub(crate) split_sequence: Option<u64>,
+    /// Whether a proposal has failed to take effect. If so, no command is evaluated until all other proposals in flight have ended.
+    pub(crate) broken: bool,
+    /// The key ring with which the effects in flight were sealed. The overlay has them unsealed, so it must be empty before another key
+    /// ring is used: otherwise a command could read an erased user's value there, and store it under the new key.
+    pub(crate) key_ring: Option<Arc<KeyRing>>,
+}
+
+impl Leadership {
+    /// Whether the node has another key ring by now.
+    pub(crate) fn has_old_keys(&self, state: &ShardState) -> bool {
+        state.keys().ring().ok().flatten().map(|ring| Arc::as_ptr(&ring)) != self.key_ring.as_ref().map(Arc::as_ptr)
+    }
+}
+
+/// The results of the commands that were evaluated for one proposal.
+pub(crate) struct Batch {
+    pub(crate) effects: Vec<pb::Effect>,
+    pub(crate) commands: Vec<pb::CommandRecord>,
+    pub(crate) replies: Vec<PendingReply>,
+    /// The shard's slots, if the last command has changed them, and the new shard's head if that command was a split.
+    pub(crate) own_slots: Option<pb::OwnSlots>,
+    pub(crate) new_shard_head: Option<pb::Effect>,
+    bytes: usize,
+    /// The latest expiry time that a command has checked and found to have passed.
+    expiry_ms: u64,
+    pub(crate) evaluated_in: Duration,
+}
+
+/// A reply to send once its batch is applied.
+pub(crate) struct PendingReply {
+    pub(crate) reply_to: oneshot::Sender<CommandResult>,
+    pub(crate) result: Result<Reply, Failure>,
+    pub(crate) span: tracing::Span,
+}
+
+/// The part of the executor's data that evaluating a batch requires. It moves to the evaluating thread and back.
+pub(crate) struct Turn {
+    pub(crate) leading: Leadership,
+    pub(crate) waiting: VecDeque<Envelope>,
+}
+
+/// Creates a shard's evaluator.
+pub(crate) type Make<E> = Arc<dyn Fn() -> E + Send + Sync>;
+
+/// The error that is returned if evaluation cannot continue.
+pub(crate) struct Lost {
+    pub(crate) failure: Failure,
+    /// The commands that are still waiting. Empty if they were lost as well.
+    pub(crate) waiting: VecDeque<Envelope>,
+}
+
+/// Evaluates a shard's batches, one at a time.
+pub(crate) struct Evaluation<E> {
+    shard_id: u32,
+    /// The evaluator and its data. `None` while the shard's thread uses them, and also after an error has destroyed them ([`Lost`]).
+    here: Option<Box<Bench<E>>>,
+    /// The shard's own thread. It is started for the first batch that may run long, and ends when this sender is dropped.
+    thread: Option<mpsc::Sender<Errand<E>>>,
+}
+
+/// The evaluator, with everything it needs except the batch.
+struct Bench<E> {
+    shard_id: u32,
+    make: Make<E>,
+    /// Created when it is first needed, and again after a panic.
+    evaluator: Option<E>,
+    state: Arc<ShardState>,
+    clock: Arc<ShardClock>,
+    limits: CurrentLimits,
+    places: Places,
+    /// Whether the last batch ended at a command that needs the shard's thread.
+    has_put_off: bool,
+}
+
+/// A batch to evaluate on the shard's thread.
+struct Errand<E> {
+    bench: Box<Bench<E>>,
+    turn: Turn,
+    done: oneshot::Sender<(Box<Bench<E>>, Turn, Batch)>,
+}
+
+impl<E: Evaluator> Evaluation<E> {
+    pub(crate) fn new(
+        shard_id: u32,
+        make: Make<E>,
+        state: Arc<ShardState>,
+        clock: Arc<ShardClock>,
+        limits: CurrentLimits,
+        places: Places,
+    ) -> Self {
+        let bench = Bench { shard_id, make, evaluator: None, state, clock, limits, places, has_put_off: false };
+        Evaluation { shard_id, here: Some(Box::new(bench)), thread: None }
+    }
+
+    /// Evaluates waiting commands for the next proposal, in order. Adds their effects to the overlay, where later commands see them.
+    ///
+    /// # Errors
+    /// If the shard's evaluator cannot be created, or if its thread cannot be started or panics.
+    pub(crate) async fn evaluate(&mut self, mut turn: Turn) -> Result<(Turn, Batch), Lost> {
+        let panicked = |shard_id| Lost {
+            failure: Failure::internal(format!("the thread that evaluates for shard {shard_id} panicked")),
+            waiting: VecDeque::new(),
+        };
+        let Some(mut bench) = self.here.take() else { return Err(panicked(self.shard_id)) };
+        match bench.needs_thread(&turn.waiting) {
+            // A simulation has no other threads, so it runs everything here.
+            Ok(needs_thread) if !needs_thread || threads::are_simulated() => {
+                let place = if needs_thread { Place::Own } else { Place::Shared };
+                let batch = bench.batch(&mut turn, place);
+                // Another leader may take over while commands are evaluated.
+                threads::simulated_delay().await;
+                self.here = Some(bench);
+                return Ok((turn, batch));
+            }
+            Ok(_) => {}
+            Err(failure) => return Err(Lost { failure, waiting: turn.waiting }),
+        }
+        let thread = match &self.thread {
+            Some(thread) => thread,
+            None => match start_thread(self.shard_id) {
+                Ok(thread) => self.thread.insert(thread),
+                Err(failure) => return Err(Lost { failure, waiting: turn.waiting }),
+            },
+        };
+        let (done, evaluated) = oneshot::channel();
+        thread.send(Errand { bench, turn, done }).map_err(|_| panicked(self.shard_id))?;
+        let (bench, turn, batch) = evaluated.await.map_err(|_| panicked(self.shard_id))?;
+        self.here = Some(bench);
+        Ok((turn, batch))
+    }
+}
+
+fn start_thread<E: Evaluator>(shard_id: u32) -> Result<mpsc::Sender<Errand<E>>, Failure> {
+    let (sender, errands) = mpsc::channel::<Errand<E>>();
+    let serve = move || {
+        for Errand { mut bench, mut turn, done } in errands {
+            let batch = bench.batch(&mut turn, Place::Own);
+            // If this fails, the executor was stopped. Dropping the batch then closes its reply channels, so its clients get an error.
+            let _ = done.send((bench, turn, batch));
+        }
+    };
+    threads::spawn(format!("shard-{shard_id}"), serve)
+        .map_err(|error| Failure::internal(format!("no thread for shard {shard_id}: {error}")))?;
+    Ok(sender)
+}
+
+/// Runs `what`. If it panics, returns the panic's message.
+fn caught<T>(what: impl FnOnce() -> T) -> Result<T, String> {
+    // A panic may leave the transaction and the evaluator half changed. That is safe, since both are dropped afterwards.
+    catch_unwind(AssertUnwindSafe(what)).map_err(|payload| {
+        let text = payload.downcast_ref::<String>().map(String::as_str);
+        text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("no message").to_owned()
+    })
+}
+
+impl<E: Evaluator> Bench<E> {
+    /// Whether any of the next batch's commands needs the shard's thread. Creates the evaluator if there is none.
+    fn needs_thread(&mut self, waiting: &VecDeque<Envelope>) -> Result<bool, Failure> {
+        let asked = caught(|| {
+            let evaluator = self.evaluator.get_or_insert_with(|| (self.make)());
+            std::mem::take(&mut self.has_put_off)
+                || waiting.iter().take(BATCH_COMMANDS_MAX).any(|envelope| evaluator.may_run_long(&envelope.command))
+        });
+        asked.map_err(|panic| {
+            Failure::internal(format!("the evaluator of shard {} does not start: {panic}", self.shard_id))
+        })
+    }
+
+    /// Drops the evaluator, since its state is unknown after a panic.
+    fn discard_evaluator(&mut self, panic: &str) {
+        metrics::counter!("cirrus_evaluator_panics_total", "shard" => self.shard_id.to_string()).increment(1);
+        tracing::error!(shard = self.shard_id, panic, "a command panicked; the next ones get a new evaluator");
+        let evaluator = self.evaluator.take();
+        if let Err(panic) = caught(move || drop(evaluator)) {
+            tracing::error!(shard = self.shard_id, panic, "dropping the evaluator panicked as well");
+        }
+    }
+
+    fn batch(&mut self, turn: &mut Turn, place: Place) -> Batch {
+        let started = Instant::now();
+        let Turn { leading, waiting } = turn;
+        let mut batch = Batch::new();
+        leading.head.advance_to(self.clock.now());
+        let required = |head: &ShardHead| (head.catalog_index, head.security_index);
+        let required_before = required(&leading.head);
+        while batch.replies.len() < BATCH_COMMANDS_MAX && batch.bytes < BATCH_BYTES_TARGET && batch.own_slots.is_none()
+        {
+            // All replies of a batch wait until the whole batch is applied. End the batch after some time, so that slow commands do not
+            // delay the replies to earlier ones.
+            let target = if place == Place::Shared { SHARED_TIME_TARGET } else { OWN_TIME_TARGET };
+            if started.elapsed() > target {
+                break;
+            }
+            let Some(envelope) = waiting.pop_front() else { break };
+            self.places.release(1);
+            if !envelope.claim() {
+                // The client gave up while the command waited, and has already received an error.
+                continue;
+            }
+            if envelope.reply_to.is_closed() {
+                // The client has disconnected, so nobody is waiting for the reply. Skip the command, which has had no effect yet.
+                continue;
+            }
+            if envelope.deadline <= started {
+                let text = "the deadline passed while the request waited for the shard";
+                envelope.answer(Err(Failure::new(Reason::DeadlineExceeded, text)));
+                continue;
+            }
+            let evaluated = match caught(|| self.command(leading, &envelope, &mut batch, place)) {
+                Ok(evaluated) => evaluated,
+                Err(panic) => {
+                    self.discard_evaluator(&panic);
+                    let text = "the request hit a fault in the node, which logged it; nothing was written";
+                    envelope.answer(Err(Failure::internal(text)));
+                    break;
+                }
+            };
+            let result = match evaluated {
+                Ok(reply) => Ok(reply),
+                Err(Stopped::NeedsOwnThread) if place == Place::Shared || leading.has_old_keys(&self.state) => {
+                    envelope.put_off();
+                    self.has_put_off = true;
+                    self.places.take_back();
+                    waiting.push_front(envelope);
+                    break;
+                }
+                Err(Stopped::NeedsOwnThread) => Err(Failure::internal("a command gave up its own thread")),
+                Err(Stopped::Failed(failure)) if is_final(failure.reason) => {
+                    envelope.answer(Err(failure));
+                    continue;
+                }
+                Err(Stopped::Failed(failure)) => Err(failure),
+            };
+            batch.replies.push(PendingReply { reply_to: envelope.reply_to, result, span: envelope.span });
+        }
+        // Later leaders need to know which catalog index the shard requires, so a new index must be stored even if there are no other
+        // effects. They also need the clock if a reply treats a value as expired that has not expired according to the stored clock. In all
+        // other cases, a batch without effects stores nothing.
+        let relies_on_clock = batch.expiry_ms > leading.stored_clock_ms;
+        let must_store = !batch.effects.is_empty() || required(&leading.head) != required_before || relies_on_clock;
+        // A batch without replies is not proposed.
+        if must_store && !batch.replies.is_empty() {
+            batch.effects.push(leading.head.effect());
+            leading.stored_clock_ms = leading.head.clock_ms;
+        }
+        batch.evaluated_in = started.elapsed();
+        batch
+    }
+
+    fn command(
+        &mut self,
+        leading: &mut Leadership,
+        envelope: &Envelope,
+        batch: &mut Batch,
+        place: Place,
+    ) -> Result<Reply, Stopped> {
+        let _evaluating = envelope.span.enter();
+        tracing::debug!("evaluate");
+        let (memory, state) = (MemoryView::new(&self.state), StateView(&self.state));
+        let base: &dyn View = if place == Place::Shared { &memory } else { &state };
+        let view = leading.overlay.over(base);
+        let limits = self.limits.get();
+        let mut transaction = Transaction::new(&view, leading.head, &limits);
+        let Some(evaluator) = &mut self.evaluator else {
+            return Err(Failure::internal("a batch began without an evaluator").into());
+        };
+        let checked = split::check_slots(&envelope.command, &mut transaction).map_err(Stopped::from);
+        let evaluated = checked.and_then(|()| evaluator.evaluate(&envelope.command, &mut transaction, place));
+        if memory.needs_disk() || leading.has_old_keys(&self.state) {
+            return Err(Stopped::NeedsOwnThread);
+        }
+        batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
+        let evaluated = evaluated?;
+        let (effects, head) = transaction.finish();
+        let sealed =
+            self.state.keys().encrypts().then(|| seal(evaluator, leading, &envelope.command, &effects)).transpose()?;
+        if head.own_slots != leading.head.own_slots {
+            if let Some(Kind::SplitShard(request)) = &envelope.command.kind {
+                batch.new_shard_head = Some(split::new_head(request, head)?.effect());
+            }
+            batch.own_slots = head.own_slots;
+        }
+        leading.head = head;
+        if !effects.is_empty() {
+            let (procedure, library_version) = evaluated.procedure.unwrap_or_default();
+            let effect_count = effects.len() as u32;
+            batch.commands.push(pb::CommandRecord {
+                procedure,
+                library_version,
+                effect_count,
+                ..record_of(&envelope.command)
+            });
+        }
+        leading.overlay.push(leading.sequence + 1, &effects);
+        let effects = sealed.unwrap_or(effects);
+        batch.bytes += effects.iter().map(effect_bytes).sum::<usize>();
+        batch.effects.extend(effects);
+        Ok(evaluated.reply)
+    }
+}
+
+/// Returns a command's effects with users' data sealed.
+fn seal(
+    evaluator: &impl Evaluator,
+    leading: &Leadership,
+    command: &Command,
+    effects: &[pb::Effect],
+) -> Result<Vec<pb::Effect>, Failure> {
+    let seal = |effect: &pb::Effect| match (&effect.change, evaluator.sealed_for(command, effect)) {
+        // A restore loads replies as they were sealed.
+        (Some(pb::effect::Change::Put(plain)), Some(user)) if !is_sealed(plain) => {
+            let waits = || Failure::new(Reason::NotReady, "this node does not have the cluster's key ring yet");
+            let sealed =
+                leading.key_ring.as_ref().ok_or_else(waits)?.seal(&user, effect.table(), &effect.key, plain)?;
+            Ok(cirrus_engine::effect::put(effect.table(), effect.key.clone(), sealed))
+        }
+        _ => Ok(effect.clone()),
+    };
+    effects.iter().map(seal).collect()
+}
+
+impl Batch {
+    fn new() -> Self {
+        Batch {
+            effects: Vec::new(),
+            commands: Vec::new(),
+            replies: Vec::new(),
+            own_slots: None,
+            new_shard_head: None,
+            bytes: 0,
+            expiry_ms: 0,
+            evaluated_in: Duration::ZERO,
+        }
+    }
+}
+
+/// Whether a failure is independent of the state that the command read, because the call was stopped or never ran. If so, the reply need
+/// not wait for a commit. Nor should it: if leadership were lost before the commit, the command would be forwarded and run again.
+pub fn is_final(reason: Reason) -> bool {
+    matches!(
+        reason,
+        Reason::CallKilled
+            | Reason::CallTimeout
+            | Reason::CallMemory
+            | Reason::ProcedureSuspended
+            | Reason::LibraryBusy
+            | Reason::ShareExceeded
+            | Reason::LibraryBudgetExceeded
+    )
+}
+
+fn effect_bytes(effect: &pb::Effect) -> usize {
+    effect.key.len() + if let Some(pb::effect::Change::Put(value)) = &effect.change { value.len() } else { 0 }
+}

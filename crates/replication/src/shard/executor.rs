@@ -1,0 +1,279 @@
+//! The shard executor: one task that evaluates the shard's commands in order and proposes their effects.
+//!
+//! ```text
+//! mailbox ─► evaluate each waiting command against state ⊕ overlay ─► one proposal per batch ─► Raft
+//!    ▲                                                                                           │
+//!    └───────────── settled: overlay entry dropped ◄── applied, replies sent ◄───────────────────┘
+//! ```
+//!
+//! The executor does not wait for a commit before it evaluates the next batch: the overlay contains the effects in flight (proposed, but
+//! not applied yet), so later commands see them. At most [`IN_FLIGHT_MAX`] proposals are in flight. While that many are in flight, new
+//! commands wait, so batches grow with the load. Without load, a command is proposed immediately.
+//!
+//! Every reply waits for a commit, even if its command has no effects: the command may have read effects in flight, and only a commit
+//! proves that this node was still the leader when it evaluated the command. Replies that do not depend on the state, for example the error
+//! for a killed call, are sent immediately.
+//!
+//! When leadership is lost, the overlay is dropped, and every waiting client gets an error. If a proposal is rejected or its outcome is
+//! unknown, all proposals that were evaluated on top of it are invalid. Replicas skip them when applying, since there is a gap in the
+//! sequence (see `state_machine`). The executor waits until all proposals in flight have ended, and then starts again from the applied
+//! state.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cirrus_engine::{Overlay, revisions};
+use cirrus_proto::internal::v1 as pb;
+use cirrus_proto::{Failure, Reason};
+use cirrus_storage::ShardState;
+use openraft::errors::ClientWriteError;
+use prost::Message as _;
+use tokio::time::Instant;
+
+use crate::health::clock::ShardClock;
+use crate::raft::splits::Splits;
+use crate::raft::state_machine::read_fence;
+use crate::raft::types::{ApplyOutcome, Completion, Group, ProposalBytes, WriteResult};
+use crate::shard::evaluation::{Batch, Evaluation, Leadership, Lost, PendingReply, Turn};
+use crate::shard::evaluator::Evaluator;
+use crate::shard::load::Load;
+use crate::shard::mailbox::{Envelope, Executed, Inbox, Mailbox, Message, Settlement};
+use crate::shard::sleep::Sleep;
+use crate::state_view::StateView;
+
+/// Maximum number of proposals in flight.
+pub(crate) const IN_FLIGHT_MAX: usize = 2;
+
+/// Evaluates and proposes the commands of one shard.
+pub(crate) struct Executor<E> {
+    pub(crate) shard_id: u32,
+    pub(crate) group: Group,
+    pub(crate) sleep: Arc<Sleep>,
+    pub(crate) splits: Arc<Splits>,
+    pub(crate) load: Arc<Load>,
+    pub(crate) state: Arc<ShardState>,
+    pub(crate) clock: Arc<ShardClock>,
+    pub(crate) evaluation: Evaluation<E>,
+    pub(crate) mailbox: Mailbox,
+    pub(crate) inbox: Inbox,
+    pub(crate) meters: Meters,
+}
+
+/// The metrics of an executor.
+pub(crate) struct Meters {
+    pub(crate) batch_commands: metrics::Histogram,
+    pub(crate) evaluate_seconds: metrics::Histogram,
+    pub(crate) commit_seconds: metrics::Histogram,
+}
+
+impl Meters {
+    pub(crate) fn new(shard_id: u32) -> Self {
+        let shard = shard_id.to_string();
+        Meters {
+            batch_commands: metrics::histogram!("cirrus_batch_commands", "shard" => shard.clone()),
+            evaluate_seconds: metrics::histogram!("cirrus_evaluate_seconds", "shard" => shard.clone()),
+            commit_seconds: metrics::histogram!("cirrus_commit_seconds", "shard" => shard),
+        }
+    }
+}
+
+impl<E: Evaluator> Executor<E> {
+    /// Runs until it is stopped, or until evaluation cannot continue ([`Lost`]). In the latter case, the group must be restarted.
+    pub(crate) async fn run(mut self) {
+        let mut waiting: VecDeque<Envelope> = VecDeque::new();
+        let mut leadership: Option<Leadership> = None;
+        while let Some(message) = self.inbox.wait().await {
+            // Yield once, so that other ready tasks run and sockets are polled: this way, commands that arrive together are also evaluated
+            // together.
+            tokio::task::yield_now().await;
+            let mut next = Some(message);
+            while let Some(message) = next {
+                match message {
+                    Message::Command(envelope) => waiting.push_back(*envelope),
+                    Message::Lead { term } => leadership = self.begin(term),
+                    Message::Follow { term } if leadership.as_ref().is_some_and(|leading| leading.term == term) => {
+                        leadership = None;
+                    }
+                    Message::Follow { .. } => {}
+                    Message::Settled { term, sequence, outcome } => {
+                        leadership = match leadership {
+                            Some(leading) if leading.term == term => self.settle(leading, sequence, outcome),
+                            other => other,
+                        };
+                    }
+                    Message::Stop => {
+                        let failure = Failure::new(Reason::ShuttingDown, "the node is stopping");
+                        return self.turn_away(&mut waiting, &failure);
+                    }
+                }
+                next = self.inbox.poll();
+            }
+            match leadership.take() {
+                None => self.turn_away(&mut waiting, &not_leader(self.shard_id)),
+                Some(leading) => match self.propose_waiting(leading, waiting).await {
+                    Ok(proposed) => (leadership, waiting) = proposed,
+                    Err(lost) => return self.give_up(lost),
+                },
+            }
+        }
+    }
+
+    /// Loads the applied state to begin evaluating in a term, or to begin again after a failed proposal.
+    fn begin(&self, term: u64) -> Option<Leadership> {
+        let loaded = revisions::head_for_leader(&StateView(&self.state)).and_then(|head| {
+            let fence = read_fence(&self.state).map_err(Failure::internal)?;
+            Ok((head, if fence.term == term { fence.sequence } else { 0 }))
+        });
+        match loaded {
+            Ok((head, sequence)) => {
+                self.clock.follow(head);
+                Some(Leadership {
+                    term,
+                    head,
+                    stored_clock_ms: head.clock_ms,
+                    overlay: Overlay::new(),
+                    sequence,
+                    in_flight: 0,
+                    split_sequence: None,
+                    broken: false,
+                    key_ring: None,
+                })
+            }
+            Err(failure) => {
+                tracing::error!(shard = self.shard_id, term, %failure, "cannot lead: the state is unreadable");
+                None
+            }
+        }
+    }
+
+    fn settle(&self, mut leading: Leadership, sequence: u64, outcome: Settlement) -> Option<Leadership> {
+        leading.in_flight -= 1;
+        match outcome {
+            Settlement::Applied => leading.overlay.settle(sequence),
+            Settlement::Rejected | Settlement::Unknown => leading.broken = true,
+        }
+        if leading.split_sequence == Some(sequence) && outcome != Settlement::Unknown {
+            self.splits.set_proposed_in(None);
+        }
+        if leading.broken && leading.in_flight == 0 { self.begin(leading.term) } else { Some(leading) }
+    }
+
+    fn turn_away(&self, waiting: &mut VecDeque<Envelope>, failure: &Failure) {
+        self.inbox.release(waiting.len());
+        for envelope in waiting.drain(..) {
+            envelope.answer(Err(failure.clone()));
+        }
+    }
+
+    /// Fails all waiting commands. They had no effect, so another leader, or this one after its restart, can run them.
+    fn give_up(&mut self, Lost { failure, mut waiting }: Lost) {
+        tracing::error!(shard = self.shard_id, %failure, "cannot lead any more");
+        self.inbox.close();
+        while let Some(message) = self.inbox.poll() {
+            if let Message::Command(envelope) = message {
+                waiting.push_back(*envelope);
+            }
+        }
+        self.turn_away(&mut waiting, &not_leader(self.shard_id));
+    }
+
+    /// Proposes waiting commands, up to the maximum number of proposals in flight.
+    async fn propose_waiting(
+        &mut self,
+        mut leading: Leadership,
+        mut waiting: VecDeque<Envelope>,
+    ) -> Result<(Option<Leadership>, VecDeque<Envelope>), Lost> {
+        while !leading.broken
+            && leading.in_flight < IN_FLIGHT_MAX
+            && let Some(first) = waiting.front().map(|first| first.command.clone())
+        {
+            if leading.has_old_keys(&self.state) {
+                if leading.in_flight > 0 {
+                    break;
+                }
+                leading.key_ring = self.state.keys().ring().ok().flatten();
+            }
+            let turn = Turn { leading, waiting };
+            let (turn, batch) = self.evaluation.evaluate(turn).await?;
+            Turn { leading, waiting } = turn;
+            if batch.replies.is_empty() {
+                continue;
+            }
+            self.meters.batch_commands.record(batch.replies.len() as f64);
+            self.meters.evaluate_seconds.record(batch.evaluated_in.as_secs_f64());
+            self.load.record(&first, batch.evaluated_in);
+            self.sleep.wake().await;
+            self.propose(&mut leading, batch).await;
+        }
+        Ok((Some(leading), waiting))
+    }
+
+    async fn propose(&mut self, leading: &mut Leadership, batch: Batch) {
+        let (term, sequence) = (leading.term, leading.sequence + 1);
+        let Batch { effects, commands, own_slots, new_shard_head, .. } = batch;
+        if new_shard_head.is_some() {
+            leading.split_sequence = Some(sequence);
+            self.splits.set_proposed_in(Some(term));
+        }
+        let clock_ms = leading.head.clock_ms;
+        let proposal = pb::Proposal { term, sequence, effects, commands, own_slots, new_shard_head, clock_ms };
+        for pending in &batch.replies {
+            tracing::debug!(parent: &pending.span, sequence, "propose");
+        }
+        let completion = self.completion(term, sequence, batch.replies);
+        leading.sequence = sequence;
+        leading.in_flight += 1;
+        let write = self
+            .group
+            .write(ProposalBytes(Bytes::from(proposal.encode_to_vec())))
+            .with_leader(term)
+            .responder(completion);
+        // This waits only while openraft's queue is full. A stopped group drops the completion, which answers the clients and notifies this
+        // executor.
+        let _ = write.await;
+    }
+
+    /// Returns the callback that runs once the proposal has ended. It sends the batch's replies, and then notifies the executor.
+    fn completion(&self, term: u64, sequence: u64, replies: Vec<PendingReply>) -> Completion<WriteResult> {
+        let (mailbox, shard_id) = (self.mailbox.clone(), self.shard_id);
+        let (commit_seconds, proposed) = (self.meters.commit_seconds.clone(), Instant::now());
+        Completion::new(move |result| {
+            let (outcome, index) = ending(&result);
+            commit_seconds.record(proposed.elapsed().as_secs_f64());
+            for pending in replies {
+                tracing::debug!(parent: &pending.span, ?outcome, index, "applied");
+                let result = match outcome {
+                    Settlement::Applied => pending.result.map(|reply| Executed { reply, applied_index: index }),
+                    Settlement::Rejected => Err(not_leader(shard_id)),
+                    Settlement::Unknown => Err(outcome_unknown(shard_id)),
+                };
+                // If this fails, the client has given up and is no longer waiting.
+                let _ = pending.reply_to.send(result);
+            }
+            mailbox.tell(Message::Settled { term, sequence, outcome });
+        })
+    }
+}
+
+/// Returns how a proposal ended, and its log index if it was applied.
+fn ending(result: &Option<WriteResult>) -> (Settlement, u64) {
+    match result {
+        Some(Ok(response)) => match response.data {
+            ApplyOutcome::Applied => (Settlement::Applied, response.log_id.index),
+            ApplyOutcome::Skipped => (Settlement::Rejected, 0),
+        },
+        // The proposal was not added to the log.
+        Some(Err(ClientWriteError::ForwardToLeader(_))) => (Settlement::Rejected, 0),
+        Some(Err(_)) | None => (Settlement::Unknown, 0),
+    }
+}
+
+pub(crate) fn not_leader(shard_id: u32) -> Failure {
+    Failure::new(Reason::NotLeader, format!("this node does not lead shard {shard_id}"))
+}
+
+pub(crate) fn outcome_unknown(shard_id: u32) -> Failure {
+    let text = format!("the leader of shard {shard_id} changed before the request was known to be committed");
+    Failure::new(Reason::OutcomeUnknown, text)
+}

@@ -1,0 +1,350 @@
+//! Changes which nodes hold a shard, and which node leads it.
+//!
+//! A replica that lost its data must not return under its old id, since it might vote again in a term in which it has already voted.
+//! Therefore every replica that begins empty gets a new id, which only this crate sees; other crates identify replicas by their node. If a
+//! node's replica lost its data, the node gets a second replica as a learner. Once the learner has caught up, a single membership change
+//! puts it in the lost replica's place.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_proto::{Failure, Reason};
+use openraft::ChangeMembers;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::errors::{ClientWriteError, InitializeError, RaftError};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::node::Node;
+use crate::raft::types::{Completion, ProposalBytes, TypeConfig, WriteResult};
+use crate::shard::Shard;
+use crate::transport::link::Target;
+
+/// Maximum number of entries by which the target of a leadership transfer may lag behind.
+const TRANSFER_LAG_MAX: u64 = 100;
+/// How often a leader that hands over looks at the other nodes' reports.
+const SUCCESSOR_POLL: Duration = Duration::from_millis(50);
+/// The id of a replica that is added to a shard later is this number plus the index of a log entry. The shard's first replicas have the ids
+/// 1, 2, 3 and so on.
+const LATER_REPLICAS_FROM: u64 = 1000;
+
+/// Returns the id of the `nth` replica, counted from 0, in a new group.
+pub(crate) fn founding_replica(nth: usize) -> u64 {
+    nth as u64 + 1
+}
+
+/// Returns the index at which the log ended when a replica was added. 0 for a shard's first replicas.
+pub(crate) fn added_at(replica_id: u64) -> u64 {
+    replica_id.saturating_sub(LATER_REPLICAS_FROM)
+}
+
+/// A replica of a group.
+struct Member {
+    replica_id: u64,
+    node: Node,
+    votes: bool,
+    is_gone: bool,
+    /// Whether the replica has answered this leader.
+    has_answered: bool,
+}
+
+impl Shard {
+    /// Starts a new group whose voters are the replicas on these nodes. May be called on each of the nodes, if all calls name the same
+    /// nodes in the same order. Does nothing if the group already exists.
+    ///
+    /// # Errors
+    /// INTERNAL if the group failed.
+    pub async fn initialize(&self, nodes: &[Node]) -> Result<(), Failure> {
+        let voters = nodes.iter().enumerate().map(|(nth, node)| (founding_replica(nth), node.clone()));
+        match self.group().initialize(voters.collect::<BTreeMap<_, _>>()).await {
+            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+            Err(error) => Err(Failure::internal(format!("shard {}: {error}", self.id()))),
+        }
+    }
+
+    /// Starts a new replica on a node, as a learner. Does not wait until it has caught up. Only the leader can do this.
+    ///
+    /// # Errors
+    /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
+    pub async fn add_learner(&self, node: Node, bound: Duration) -> Result<(), Failure> {
+        let change = async {
+            let replica_id = LATER_REPLICAS_FROM + self.commit_empty_entry().await?;
+            self.group().add_learner(replica_id, node, false).await.map_err(|error| self.change_failure(error))
+        };
+        self.bounded(bound, change).await
+    }
+
+    /// Commits an entry without effects, and returns its index. No other entry will ever have this index, so it can serve as the unique id
+    /// of a new replica.
+    async fn commit_empty_entry(&self) -> Result<u64, Failure> {
+        let (sender, committed) = oneshot::channel();
+        // If the receiver is gone, nobody is waiting for the result.
+        let completion = Completion::new(move |result: Option<WriteResult>| drop(sender.send(result)));
+        let term = self.term();
+        let write = self.group().write(ProposalBytes(Bytes::new())).with_leader(term).responder(completion);
+        // If the group has stopped, it drops the completion, which ends the wait below.
+        let _ = write.await;
+        match committed.await.ok().flatten() {
+            Some(Ok(response)) => Ok(response.log_id.index),
+            Some(Err(ClientWriteError::ForwardToLeader(_))) => Err(self.elsewhere()),
+            Some(Err(error)) => Err(Failure::new(Reason::OutcomeUnknown, format!("shard {}: {error}", self.id()))),
+            None => Err(self.elsewhere()),
+        }
+    }
+
+    /// Makes a node's learner a voter. If the node has a voter that lost its data, the learner replaces that voter. Never replaces a
+    /// healthy voter. Only the leader can do this.
+    ///
+    /// # Errors
+    /// INVALID_FIELD if the node has no suitable learner; NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
+    pub async fn promote(&self, node_id: u64, bound: Duration) -> Result<(), Failure> {
+        // The node's learner replaces the node's lost voter, if it has one.
+        self.demote(node_id, Some(node_id), bound).await
+    }
+
+    /// Makes a node's voter a learner. If there is a `successor`, its learner becomes a voter in the same change. Only the leader can do
+    /// this.
+    ///
+    /// # Errors
+    /// INVALID_FIELD if the successor has no suitable learner; NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
+    pub async fn demote(&self, node_id: u64, successor: Option<u64>, bound: Duration) -> Result<(), Failure> {
+        let members = self.members();
+        let promoted = successor.map(|successor| self.learner_on(&members, successor)).transpose()?;
+        self.change_members(voters_after(&members, node_id, promoted), bound).await
+    }
+
+    /// Returns a node's learner, if it may become a voter.
+    fn learner_on(&self, members: &[Member], node_id: u64) -> Result<u64, Failure> {
+        let on_node = |member: &&Member| member.node.node_id == node_id;
+        let learner = members.iter().filter(on_node).rfind(|member| !member.votes && !member.is_gone);
+        let keeps_place = members.iter().filter(on_node).any(|member| member.votes && !member.is_gone);
+        let Some(learner) = learner.filter(|_| !keeps_place) else {
+            let text = format!("node {node_id} has no learner of shard {} that may vote", self.id());
+            return Err(Failure::invalid_field("node_id", text));
+        };
+        Ok(learner.replica_id)
+    }
+
+    /// Removes a node's learners from the shard. Only the leader can do this.
+    ///
+    /// # Errors
+    /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
+    pub async fn remove_learner(&self, node_id: u64, bound: Duration) -> Result<(), Failure> {
+        let learners = self.members().into_iter().filter(|member| member.node.node_id == node_id && !member.votes);
+        self.change_members(ChangeMembers::RemoveNodes(learners.map(|member| member.replica_id).collect()), bound).await
+    }
+
+    /// Completes an interrupted change of voters, for example after the leader died. Until the change is complete, every decision needs a
+    /// majority of the old voters and a majority of the new ones. Only the leader can do this.
+    ///
+    /// # Errors
+    /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
+    pub async fn complete_change(&self, bound: Duration) -> Result<(), Failure> {
+        self.change_members(ChangeMembers::AddVoterIds(BTreeSet::new()), bound).await
+    }
+
+    /// Removes learners that lost their data, and learners on nodes that already have a working voter. Only the leader can do this.
+    ///
+    /// # Errors
+    /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
+    pub async fn remove_idle_learners(&self, bound: Duration) -> Result<(), Failure> {
+        let members = self.members();
+        let votes_well = |member: &Member| member.votes && !member.is_gone && member.has_answered;
+        let votes_on = |node_id| members.iter().any(|member| member.node.node_id == node_id && votes_well(member));
+        let idle = members.iter().filter(|member| !member.votes && (member.is_gone || votes_on(member.node.node_id)));
+        let idle: BTreeSet<u64> = idle.map(|member| member.replica_id).collect();
+        if idle.is_empty() {
+            return Ok(());
+        }
+        self.change_members(ChangeMembers::RemoveNodes(idle), bound).await
+    }
+
+    /// Updates a node's address in the group's membership. Only the leader can do this.
+    ///
+    /// # Errors
+    /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
+    pub async fn update_node(&self, node: Node, bound: Duration) -> Result<(), Failure> {
+        let is_it =
+            |member: &Member| (member.node.node_id, member.node.incarnation) == (node.node_id, node.incarnation);
+        let nodes = self.members().into_iter().filter(is_it).map(|member| (member.replica_id, node.clone())).collect();
+        self.change_members(ChangeMembers::SetNodes(nodes), bound).await
+    }
+
+    /// Returns the group's replicas, sorted by id.
+    fn members(&self) -> Vec<Member> {
+        let metrics = self.group().metrics().borrow_watched().clone();
+        let membership = metrics.membership_config.membership();
+        let voters: BTreeSet<u64> = membership.voter_ids().collect();
+        let matched = metrics.replication.unwrap_or_default();
+        let member = |(replica_id, node): (&u64, &Node)| Member {
+            replica_id: *replica_id,
+            votes: voters.contains(replica_id),
+            is_gone: self.links().is_gone(Target { shard_id: self.id(), replica_id: *replica_id }, node),
+            has_answered: matched.get(replica_id).is_some_and(Option::is_some),
+            node: node.clone(),
+        };
+        membership.nodes().map(member).collect()
+    }
+
+    async fn change_members(
+        &self,
+        change: impl Into<ChangeMembers<u64, Node>>,
+        bound: Duration,
+    ) -> Result<(), Failure> {
+        // A voter that loses its vote stays as a learner, so that it hears of the change, whichever leader completes it.
+        let change = self.group().change_membership(change, true);
+        self.bounded(bound, async { change.await.map_err(|error| self.change_failure(error)) }).await
+    }
+
+    fn change_failure(&self, error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Failure {
+        match error {
+            RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => self.elsewhere(),
+            error => Failure::new(Reason::OutcomeUnknown, format!("shard {}: membership: {error}", self.id())),
+        }
+    }
+
+    async fn bounded<T>(
+        &self,
+        bound: Duration,
+        change: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<(), Failure> {
+        let change = async {
+            self.sleep().wake().await;
+            change.await
+        };
+        match tokio::time::timeout(bound, change).await {
+            Ok(changed) => changed.map(drop),
+            Err(_) => Err(Failure::new(
+                Reason::OutcomeUnknown,
+                format!("shard {}: the membership change took over {} ms", self.id(), bound.as_millis()),
+            )),
+        }
+    }
+
+    /// Transfers leadership to another voter, which must have caught up, and waits until it leads. Only the leader can do this.
+    ///
+    /// # Errors
+    /// INVALID_FIELD if the target is not another voter; NO_LEADER if it lags too far behind, or did not take over in time.
+    pub async fn transfer_leader(&self, to: u64, bound: Duration) -> Result<(), Failure> {
+        let report = self.report();
+        if report.leader == Some(to) || !report.voters.contains(&to) {
+            return Err(Failure::invalid_field("to", format!("node {to} is no other voter of shard {}", self.id())));
+        }
+        let matched = report.matched.get(&to).copied().unwrap_or(0);
+        if matched + TRANSFER_LAG_MAX < report.last_log_index {
+            let lag = report.last_log_index - matched;
+            return Err(Failure::new(
+                Reason::NoLeader,
+                format!("node {to} lags {lag} entries behind on shard {}, above {TRANSFER_LAG_MAX}", self.id()),
+            ));
+        }
+        let stopped = |error| Failure::internal(format!("shard {}: {error}", self.id()));
+        let Some(replica_id) = self.replica_of(to) else { return Err(self.elsewhere()) };
+        self.sleep().hand_over(report.term);
+        self.group().trigger().transfer_leader(replica_id).await.map_err(stopped)?;
+        let deadline = Instant::now() + bound;
+        let mut leader = self.leader();
+        let took_over = leader.wait_for(|view| view.leader.as_ref().is_some_and(|node| node.node_id == to));
+        // A new leader that cannot connect to this node only shows in its answers to pings.
+        let is_reported = async {
+            while self.successor() != Some(to) {
+                tokio::time::sleep(SUCCESSOR_POLL).await;
+            }
+        };
+        let has_taken_over = async {
+            tokio::select! {
+                seen = took_over => seen.is_ok(),
+                () = is_reported => true,
+            }
+        };
+        match tokio::time::timeout_at(deadline, has_taken_over).await {
+            Ok(true) => Ok(()),
+            _ => Err(Failure::new(
+                Reason::NoLeader,
+                format!("node {to} did not take over shard {} in {} ms", self.id(), bound.as_millis()),
+            )),
+        }
+    }
+
+    /// Returns the other node that says that it leads the shard, in this replica's term or a later one. If this replica still seems to
+    /// lead, the news has not reached it.
+    pub fn successor(&self) -> Option<u64> {
+        let (term, node) = self.links().peers().leaders().of(self.id())?;
+        (term >= self.term()).then_some(node.node_id)
+    }
+
+    /// Returns the voting replica on a node.
+    fn replica_of(&self, node_id: u64) -> Option<u64> {
+        let is_it = |member: &Member| member.node.node_id == node_id && member.votes && !member.is_gone;
+        self.members().into_iter().find(is_it).map(|member| member.replica_id)
+    }
+
+    /// Whether the replica `replica_id`, which a leader wants to start on this node, may replace this one. Ids grow with the log, so a
+    /// higher id means that the group no longer uses this replica: either the leader that started it was deposed before it could commit the
+    /// membership change, or a later leader removed it. A voter, or one of the shard's first replicas, is never replaced, since its
+    /// acknowledgements may have counted towards a commit.
+    pub(crate) fn gives_way_to(&self, replica_id: u64) -> bool {
+        let membership = self.group().server_metrics().borrow_watched().membership_config.clone();
+        let own = self.replica_id();
+        let votes = membership.membership().voter_ids().any(|voter| voter == own);
+        own < replica_id && own >= LATER_REPLICAS_FROM && !votes
+    }
+
+    /// Whether this replica is a voter, and the change that made it one is complete. Until then, the shard may still need the votes of the
+    /// replica that this one replaces. An empty replica does not count: it knows the members before it has installed their snapshot.
+    pub fn is_established(&self) -> bool {
+        let server = self.group().server_metrics();
+        self.applied_next() > 0
+            && votes_in_all(
+                server.borrow_watched().membership_config.membership().get_joint_config(),
+                self.replica_id(),
+            )
+    }
+
+    pub(crate) fn has_no_other_voter(&self) -> bool {
+        self.report().voters.len() < 2
+    }
+
+    /// Returns the voters that could take over leadership, starting with those whose logs are most complete.
+    pub fn transfer_targets(&self) -> Vec<u64> {
+        let report = self.report();
+        let mut targets: Vec<(u64, u64)> = report
+            .matched
+            .iter()
+            .filter(|(id, matched)| {
+                Some(**id) != report.leader
+                    && report.voters.contains(id)
+                    && **matched + TRANSFER_LAG_MAX >= report.last_log_index
+            })
+            .map(|(id, matched)| (*matched, *id))
+            .collect();
+        targets.sort_by(|a, b| b.cmp(a));
+        targets.into_iter().map(|(_, id)| id).collect()
+    }
+}
+
+/// Returns the voters without those on the node `leaving`, and with the replica `promoted`.
+fn voters_after(members: &[Member], leaving: u64, promoted: Option<u64>) -> BTreeSet<u64> {
+    let staying = members.iter().filter(|member| member.votes && member.node.node_id != leaving);
+    staying.map(|member| member.replica_id).chain(promoted).collect()
+}
+
+/// Whether the replica is a voter in all configurations of a membership. While a membership changes, it has two.
+fn votes_in_all(configurations: &[BTreeSet<u64>], replica_id: u64) -> bool {
+    !configurations.is_empty() && configurations.iter().all(|voters| voters.contains(&replica_id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replacement_is_established_once_the_replaced_replica_is_no_longer_needed() {
+        let [before, after] = [BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2, 1066])];
+        assert!(!votes_in_all(&[], 1066));
+        assert!(!votes_in_all(std::slice::from_ref(&before), 1066), "a learner");
+        assert!(!votes_in_all(&[before, after.clone()], 1066), "the change is not complete");
+        assert!(votes_in_all(&[after], 1066));
+    }
+}

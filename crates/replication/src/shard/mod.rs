@@ -1,0 +1,506 @@
+//! A shard's replica on this node: its group, its state and its executor.
+
+mod divergence;
+pub(crate) mod evaluation;
+pub(crate) mod evaluator;
+pub(crate) mod executor;
+mod history;
+pub(crate) mod leader_contact;
+mod leadership;
+pub(crate) mod load;
+pub(crate) mod mailbox;
+pub(crate) mod membership;
+pub(crate) mod read_index;
+mod reads;
+mod report;
+pub(crate) mod sleep;
+mod space;
+pub(crate) mod state_hash;
+mod submitted;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use cirrus_machine::threads;
+use cirrus_proto::internal::v1::{Command, Leadership, OwnSlots};
+use cirrus_proto::limits::CurrentLimits;
+use cirrus_proto::{Failure, Reason};
+use cirrus_storage::{NodeLog, ShardLog, ShardState, create_directory};
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::errors::Fatal;
+use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::time::Instant;
+
+use crate::health::clock::ShardClock;
+use crate::node::Node;
+use crate::raft::applied_index::AppliedIndex;
+use crate::raft::completions::Completions;
+use crate::raft::lease::Lease;
+use crate::raft::log::LogStore;
+use crate::raft::network::NetworkFactory;
+use crate::raft::positions::Positions;
+use crate::raft::splits::Splits;
+use crate::raft::state_machine::StateMachine;
+use crate::raft::types::Group;
+use crate::shard::evaluation::{Evaluation, Make};
+use crate::shard::evaluator::Evaluator;
+use crate::shard::executor::{Executor, Meters};
+use crate::shard::leader_contact::announce;
+use crate::shard::load::Load;
+use crate::shard::mailbox::{CommandResult, Envelope, Mailbox, Message};
+use crate::shard::read_index::{LedShard, ReadIndex};
+use crate::shard::sleep::Sleep;
+use crate::shard::state_hash::ApplyStops;
+use crate::snapshot::followers::Followers;
+use crate::state_view::StateView;
+use crate::timing::Timing;
+use crate::transport::links::Links;
+
+pub use self::report::ShardReport;
+pub use self::submitted::Submitted;
+
+/// A replica of one shard.
+pub struct Shard {
+    id: u32,
+    replica_id: u64,
+    links: Arc<Links>,
+    group: Group,
+    state: Arc<ShardState>,
+    clock: Arc<ShardClock>,
+    limits: CurrentLimits,
+    mailbox: Mailbox,
+    log: ShardLog,
+    log_bytes: metrics::Gauge,
+    followers: Arc<Followers>,
+    lease: Arc<Lease>,
+    sleep: Arc<Sleep>,
+    splits: Arc<Splits>,
+    load: Arc<Load>,
+    reads: Arc<ReadIndex>,
+    applied: Arc<AppliedIndex>,
+    head: reads::CachedHead,
+    positions: Arc<Positions>,
+    apply_stops: Arc<ApplyStops>,
+    leader: watch::Receiver<LeaderView>,
+    stopping: AtomicBool,
+    /// Whether the replica starts no more elections, because its node is about to stop.
+    resigned: AtomicBool,
+    /// Whether the group is being stopped only to be started again.
+    restarting: AtomicBool,
+    /// Whether a leader has contradicted the committed entries.
+    diverged: AtomicBool,
+    executor: parking_lot::Mutex<Option<tokio::task::JoinHandle<()>>>,
+}
+
+/// A shard's leader, from this replica's point of view.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LeaderView {
+    /// The newest term that this replica has seen.
+    pub term: u64,
+    /// The leader's node; `None` if none is known.
+    pub leader: Option<Node>,
+    /// Whether this replica leads.
+    pub is_here: bool,
+    /// Whether there has been no leader for longer than an election takes, for example because a majority of the replicas is unreachable.
+    /// In that case, it is pointless to wait for a leader.
+    pub is_overdue: bool,
+}
+
+impl LeaderView {
+    /// Returns the error that redirects a caller: NOT_LEADER with the leader's address, or NO_LEADER.
+    pub fn redirect(&self, shard_id: u32, address_of: impl FnOnce(&Node) -> String) -> Failure {
+        match &self.leader {
+            Some(node) if !self.is_here => {
+                let address = address_of(node);
+                let text = format!("shard {shard_id} is led by node {} at {address}", node.node_id);
+                Failure::new(Reason::NotLeader, text).with("leader", &address).with("leader_node_id", node.node_id)
+            }
+            _ => Failure::new(Reason::NoLeader, format!("shard {shard_id} has no leader at the moment"))
+                .retry_after(Duration::from_millis(50)),
+        }
+    }
+}
+
+/// Resources and limits that all replicas of a node share.
+pub(crate) struct ShardContext {
+    pub(crate) log: Arc<NodeLog>,
+    pub(crate) links: Arc<Links>,
+    pub(crate) timing: Timing,
+    pub(crate) limits: CurrentLimits,
+    pub(crate) reads: Arc<ReadIndex>,
+    pub(crate) completions: Completions,
+    /// Limits the number of snapshots that are being sent to followers.
+    pub(crate) transfers: Arc<Semaphore>,
+}
+
+impl Shard {
+    /// Starts a replica with its state, which is already open.
+    pub(crate) async fn start(
+        context: &ShardContext,
+        shard_id: u32,
+        state: Arc<ShardState>,
+        snapshots: PathBuf,
+        make_evaluator: Make<Box<dyn Evaluator>>,
+        lease: Arc<Lease>,
+        splits: Arc<Splits>,
+    ) -> Result<Arc<Shard>, Failure> {
+        create_directory(&**state.disk(), &snapshots).map_err(Failure::internal)?;
+        let applied = Arc::new(AppliedIndex::default());
+        let apply_stops = Arc::new(ApplyStops::default());
+        let state_machine = StateMachine::open(
+            shard_id,
+            state.clone(),
+            snapshots,
+            applied.clone(),
+            apply_stops.clone(),
+            splits.clone(),
+        )
+        .map_err(|error| Failure::internal(format!("shard {shard_id}: {error}")))?;
+        let (log, positions) = (context.log.shard(shard_id), state_machine.positions());
+        let replica_id = log.replica_id();
+        let log_store = LogStore::new(log.clone(), state.clone(), context.completions.clone());
+        let config =
+            context.timing.raft_config(shard_id).map_err(|error| Failure::invalid_field("replication", error))?;
+        let followers = Followers::new(shard_id, log.clone(), context.transfers.clone());
+        let network = NetworkFactory {
+            shard_id,
+            lease: lease.clone(),
+            links: context.links.clone(),
+            followers: followers.clone(),
+        };
+        let group = Group::new(replica_id, config, network, log_store, state_machine)
+            .await
+            .map_err(|fatal| Failure::internal(format!("shard {shard_id} does not start: {fatal}")))?;
+        let (mailbox, inbox) = Mailbox::new(context.limits.get().mailbox_commands);
+        let clock = ShardClock::new(context.links.peers().clock().clone());
+        let sleep = Sleep::new(group.clone(), context.timing.clone());
+        let load = Arc::new(Load::default());
+        let executor = Executor {
+            splits: splits.clone(),
+            load: load.clone(),
+            sleep: sleep.clone(),
+            shard_id,
+            clock: clock.clone(),
+            group: group.clone(),
+            state: state.clone(),
+            evaluation: Evaluation::new(
+                shard_id,
+                make_evaluator,
+                state.clone(),
+                clock.clone(),
+                context.limits.clone(),
+                inbox.places(),
+            ),
+            mailbox: mailbox.clone(),
+            inbox,
+            meters: Meters::new(shard_id),
+        };
+        let (known_sender, known) = watch::channel(LeaderView::default());
+        let links = context.links.clone();
+        tokio::spawn(leadership::follow_leadership(replica_id, group.clone(), mailbox.clone(), links, known_sender));
+        let (leader_sender, leader) = watch::channel(LeaderView::default());
+        tokio::spawn(announce(
+            replica_id,
+            group.clone(),
+            sleep.clone(),
+            context.timing.patience(),
+            known,
+            leader_sender,
+        ));
+        tokio::spawn(leadership::publish(shard_id, leader.clone(), context.links.clone()));
+        // An alert on an increase needs the value before the first failure.
+        metrics::counter!("cirrus_group_failures_total", "shard" => shard_id.to_string()).increment(0);
+        Ok(Arc::new(Shard {
+            id: shard_id,
+            replica_id,
+            links: context.links.clone(),
+            group,
+            state,
+            clock,
+            limits: context.limits.clone(),
+            mailbox,
+            log,
+            log_bytes: metrics::gauge!("cirrus_shard_log_bytes", "shard" => shard_id.to_string()),
+            followers,
+            lease,
+            sleep,
+            splits,
+            load,
+            reads: context.reads.clone(),
+            applied,
+            head: Default::default(),
+            positions,
+            apply_stops,
+            leader,
+            stopping: AtomicBool::new(false),
+            resigned: AtomicBool::new(false),
+            diverged: AtomicBool::new(false),
+            restarting: AtomicBool::new(false),
+            executor: parking_lot::Mutex::new(Some(tokio::spawn(executor.run()))),
+        }))
+    }
+
+    /// Returns the shard's id.
+    pub fn id(&self) -> u32 {
+        self.id
+    }
+
+    /// Returns the replica's id within its group, which is never reused.
+    pub(crate) fn replica_id(&self) -> u64 {
+        self.replica_id
+    }
+
+    /// Returns the newest term in which this replica has voted.
+    pub fn term(&self) -> u64 {
+        self.followers.term()
+    }
+
+    pub(crate) fn links(&self) -> &Links {
+        &self.links
+    }
+
+    pub(crate) fn group(&self) -> &Group {
+        &self.group
+    }
+
+    pub(crate) fn log(&self) -> &ShardLog {
+        &self.log
+    }
+
+    pub(crate) fn log_bytes(&self) -> &metrics::Gauge {
+        &self.log_bytes
+    }
+
+    pub(crate) fn lease(&self) -> &Arc<Lease> {
+        &self.lease
+    }
+
+    pub(crate) fn sleep(&self) -> &Sleep {
+        &self.sleep
+    }
+
+    /// Whether the group is idle, and all its replicas are in touch with the leader.
+    pub fn is_asleep(&self) -> bool {
+        self.sleep.is_asleep()
+    }
+
+    pub(crate) fn followers(&self) -> &Followers {
+        &self.followers
+    }
+
+    /// Returns the shard's state, for stale reads, and for reads after a barrier.
+    pub fn state(&self) -> &Arc<ShardState> {
+        &self.state
+    }
+
+    /// Returns the newest state in the form that the engine reads. Each single read or scan is consistent.
+    pub fn view(&self) -> StateView<'_> {
+        StateView(&self.state)
+    }
+
+    /// Returns the shard's slots, if it has taken part in a split. They only ever shrink, so a reader checks them after it has read.
+    ///
+    /// # Errors
+    /// INTERNAL if the state is unreadable.
+    pub fn own_slots(&self) -> Result<Option<OwnSlots>, Failure> {
+        self.splits.own_slots(&self.state)
+    }
+
+    /// Returns the time that this replica spends on commands while it leads.
+    pub fn load(&self) -> &Load {
+        &self.load
+    }
+
+    /// Returns the shard's clock.
+    pub fn clock(&self) -> &Arc<ShardClock> {
+        &self.clock
+    }
+
+    pub(crate) fn apply_stops(&self) -> &ApplyStops {
+        &self.apply_stops
+    }
+
+    /// Returns the last applied log index plus one; 0 if nothing has been applied.
+    pub fn applied_next(&self) -> u64 {
+        self.applied.next()
+    }
+
+    /// Returns a receiver that contains the current leader and is notified of changes.
+    pub fn leader(&self) -> watch::Receiver<LeaderView> {
+        self.leader.clone()
+    }
+
+    /// Whether this replica leads the shard, as far as it knows.
+    pub fn leads(&self) -> bool {
+        self.leader.borrow().is_here
+    }
+
+    /// Whether this replica considers itself the leader, even if it cannot reach a quorum.
+    pub(crate) fn believes_to_lead(&self) -> bool {
+        self.group.server_metrics().borrow_watched().state == ServerState::Leader
+    }
+
+    /// Keeps this replica from starting elections.
+    pub(crate) fn resign(&self) {
+        self.resigned.store(true, Ordering::Relaxed);
+        self.group.runtime_config().elect(false);
+    }
+
+    pub(crate) fn has_resigned(&self) -> bool {
+        self.resigned.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of commands that wait for the executor.
+    pub fn mailbox_depth(&self) -> usize {
+        self.mailbox.waiting()
+    }
+
+    /// Queues a command without waiting. A caller's commands are evaluated in the order in which it queued them.
+    ///
+    /// # Errors
+    /// NOT_LEADER or NO_LEADER if this replica does not lead, MAILBOX_FULL if too many commands wait, DISK_FULL if there is no space for
+    /// more data.
+    pub fn submit(&self, command: impl Into<Arc<Command>>, deadline: Instant) -> Result<Submitted, Failure> {
+        if !self.leads() {
+            return Err(self.elsewhere());
+        }
+        let (command, span) = (command.into(), tracing::Span::current());
+        self.check_space(&command)?;
+        let (reply_to, reply) = oneshot::channel();
+        let claimed = Arc::new(AtomicBool::new(false));
+        let envelope = Envelope { command, deadline, reply_to, span, claimed: claimed.clone() };
+        self.mailbox.submit(envelope).map_err(|failure| match failure.reason {
+            Reason::ShuttingDown if self.will_be_back() => self.elsewhere(),
+            _ => failure,
+        })?;
+        Ok(Submitted { shard_id: self.id, reply, claimed, deadline })
+    }
+
+    /// Runs a command on this replica, which must lead, and waits until its effects are applied.
+    ///
+    /// # Errors
+    /// Those of [`Shard::submit`] and of the command; DEADLINE_EXCEEDED if it was never evaluated, OUTCOME_UNKNOWN if it may have been
+    /// committed.
+    pub async fn execute(&self, command: impl Into<Arc<Command>>, deadline: Instant) -> CommandResult {
+        let result = self.submit(command, deadline)?.outcome().await;
+        result.map_err(|failure| if failure.reason == Reason::NotLeader { self.elsewhere() } else { failure })
+    }
+
+    /// Returns the term in which this replica leads, and the voters that must confirm this. Returns `None` if the replica does not lead, or
+    /// has not yet applied everything up to the first entry of its term.
+    pub(crate) fn led(&self) -> Option<LedShard> {
+        let term = {
+            let view = self.leader.borrow();
+            view.is_here.then_some(view.term)?
+        };
+        let server = self.group.server_metrics();
+        let membership = server.borrow_watched().membership_config.membership().clone();
+        let voters = membership.get_joint_config().clone();
+        let votes = |id: &u64| voters.iter().any(|set| set.contains(id));
+        let nodes = membership.nodes().filter(|(id, _)| votes(id)).map(|(id, node)| (*id, node.clone())).collect();
+        Some(LedShard { term, replica_id: self.replica_id, voters, nodes })
+    }
+
+    /// Whether this replica's newest vote is for `replica_id` in `term`. A vote counts even while it is still being saved.
+    pub(crate) fn holds_to(&self, replica_id: u64, term: u64) -> bool {
+        self.log.vote().is_some_and(|vote| vote.term == term && vote.replica_id == replica_id)
+    }
+
+    /// Whether this replica runs, accepts that leader, and has applied a log that ends where the leader's does.
+    pub(crate) fn rests_at(&self, claim: &Leadership) -> bool {
+        self.takes_part()
+            && self.holds_to(claim.replica_id, claim.term)
+            && self
+                .log
+                .state()
+                .last
+                .is_some_and(|last| last.index == claim.last_index && last.index < self.applied_next())
+    }
+
+    /// Returns the error that redirects a caller: NOT_LEADER with the leader's address, or NO_LEADER.
+    pub fn elsewhere(&self) -> Failure {
+        let view = self.leader.borrow().clone();
+        view.redirect(self.id, |node| self.links.peers().addresses(node).swap_remove(0))
+    }
+
+    /// Waits until this replica has applied `index`.
+    ///
+    /// # Errors
+    /// DEADLINE_EXCEEDED.
+    pub async fn wait_applied(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
+        if self.applied_next() > index {
+            return Ok(());
+        }
+        let bound = deadline.saturating_duration_since(Instant::now());
+        self.group.wait(Some(bound)).applied_index_at_least(Some(index), "catch up").await.map_err(|error| {
+            Failure::new(Reason::DeadlineExceeded, format!("shard {} has not applied entry {index}: {error}", self.id))
+        })?;
+        Ok(())
+    }
+
+    /// Blocks until this replica has applied `index`. Returns false if the deadline passes first.
+    pub fn block_until_applied(&self, index: u64, deadline: Instant) -> bool {
+        // In a simulation, nothing would be applied while its only thread waits.
+        if threads::are_simulated() {
+            return self.applied_next() > index;
+        }
+        self.applied.wait(index, deadline)
+    }
+
+    /// Waits until the group or its executor ends. Returns the reason, or `None` if it was stopped on purpose.
+    pub(crate) async fn failed(&self) -> Option<String> {
+        let mut server = self.group.server_metrics();
+        // The channel closes when openraft's core ends, even if the core panics.
+        let core_ended = async { while server.changed().await.is_ok() {} };
+        let executor_ended = self.mailbox.closed();
+        let executor_alone = tokio::select! {
+            () = core_ended => false,
+            () = executor_ended => true,
+        };
+        if self.is_stopping() {
+            return None;
+        }
+        if executor_alone {
+            return Some("its executor ended".to_owned());
+        }
+        match self.group.with_raft_state(|_| ()).await {
+            Err(Fatal::Stopped) => None,
+            Err(fatal) => Some(fatal.to_string()),
+            Ok(()) => Some("its core fell silent".to_owned()),
+        }
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
+    }
+
+    /// Whether the group will be started again after its executor has ended.
+    fn will_be_back(&self) -> bool {
+        self.restarting.load(Ordering::Acquire) || !self.is_stopping()
+    }
+
+    /// Stops the group, or what is left of a failed one. The simulator uses this to let one replica fall behind the others on its node.
+    pub async fn stop_to_restart(&self) {
+        self.restarting.store(true, Ordering::Release);
+        self.stop().await;
+    }
+
+    pub(crate) async fn stop(&self) {
+        self.stopping.store(true, Ordering::Release);
+        self.mailbox.tell(Message::Stop);
+        let executor = self.executor.lock().take();
+        if let Some(executor) = executor
+            && let Err(error) = executor.await
+        {
+            tracing::error!(shard = self.id, %error, "the executor had panicked");
+        }
+        if let Err(error) = self.group.shutdown().await {
+            tracing::error!(shard = self.id, %error, "the group did not stop cleanly");
+        }
+        // A restarted group may split the same state while reads that began on this one are still running.
+        self.splits.forget();
+    }
+}

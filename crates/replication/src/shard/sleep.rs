@@ -1,0 +1,275 @@
+//! Lets idle groups sleep: their timers stop, and one shared heartbeat to each node replaces all their own heartbeats.
+//!
+//! | the leader is | when | it sends |
+//! | --- | --- | --- |
+//! | awake | after a write or a lease read | the group's heartbeats |
+//! | idle | after [`Timing::idle_heartbeats`] without one | both kinds |
+//! | asleep | while all replicas confirm the shared heartbeat | only the shared heartbeat |
+//!
+//! A follower that confirms a shared heartbeat stops its timer for one election timeout. If these heartbeats end, the timer runs again, and
+//! finds either the heartbeats of a leader that has woken, or that an election is due. A write to a sleeping group first waits for one
+//! round trip, since openraft only accepts writes from a leader that has recently heard from a quorum.
+//!
+//! A group that is awake does not always need its timer either, which costs as much as many writes: it fires five times per heartbeat on
+//! every replica. So a follower's timer pauses while messages arrive, and a leader's while its followers acknowledge new entries.
+//!
+//! Sleep only decides when elections begin. Neither commits nor reads rely on a shared heartbeat.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use cirrus_proto::feature_level;
+use cirrus_proto::internal::v1 as pb;
+use cirrus_proto::internal::v1::link_frame::Body;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::{Instant as _, LinearizerOption};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::raft::types::Group;
+use crate::replication::groups::Groups;
+use crate::shard::Shard;
+use crate::timing::Timing;
+use crate::transport::link::{PeerLink, Target};
+use crate::transport::links::Links;
+
+/// Whether one replica sleeps.
+pub(crate) struct Sleep {
+    group: Group,
+    timing: Timing,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    mode: Mode,
+    /// Whether the timer is paused because the group's own messages keep its replicas in touch.
+    is_in_touch: bool,
+    /// How far the replica was applied at the last step.
+    applied_next: u64,
+    /// Whether the timer is stopped because shared heartbeats do that.
+    is_asleep: bool,
+    /// Whether the replica has slept since the last write.
+    has_slept: bool,
+    /// When a shared heartbeat last showed that the leader is in touch: with this follower or, on the leader, with all followers.
+    contact: Option<Instant>,
+    /// The last term in which this replica began to hand over its leadership.
+    handed_over_in: Option<u64>,
+}
+
+#[derive(Default)]
+enum Mode {
+    #[default]
+    Awake,
+    /// Awake, and leading without a write for this many heartbeats.
+    Counting(u32),
+    Idle(Idle),
+    /// Follows the idle leader of this term.
+    Following {
+        term: u64,
+        until: Instant,
+    },
+}
+
+struct Idle {
+    claim: pb::Leadership,
+    since: Instant,
+    followers: Vec<Follower>,
+}
+
+struct Follower {
+    replica_id: u64,
+    node_id: u64,
+    link: Arc<PeerLink>,
+    /// When the last heartbeat that it confirmed was sent.
+    confirmed: Option<Instant>,
+}
+
+/// The shared heartbeats of one round, by the receiver's node id.
+type Round = BTreeMap<u64, (Arc<PeerLink>, Vec<pb::Leadership>)>;
+
+impl Sleep {
+    pub(crate) fn new(group: Group, timing: Timing) -> Arc<Sleep> {
+        Arc::new(Sleep { group, timing, state: Mutex::default() })
+    }
+
+    pub(crate) fn is_asleep(&self) -> bool {
+        self.state.lock().is_asleep
+    }
+
+    /// Returns the time since a shared heartbeat last showed that the leader is in touch.
+    pub(crate) fn silence(&self) -> Option<Duration> {
+        self.state.lock().contact.map(|contact| contact.elapsed())
+    }
+
+    /// Whether the replica should refuse votes, as openraft does while it hears from a leader.
+    pub(crate) fn has_leader(&self) -> bool {
+        self.silence().is_some_and(|silence| silence < Duration::from_millis(self.timing.election_max_ms))
+    }
+
+    /// Wakes a follower whose leader's process has ended.
+    pub(crate) fn forget_leader(&self) {
+        self.state.lock().contact = None;
+        self.stay_awake();
+    }
+
+    /// Keeps the group's own heartbeats running, or starts them again.
+    pub(crate) fn stay_awake(&self) {
+        let mut state = self.state.lock();
+        state.mode = Mode::Awake;
+        let is_in_touch = state.is_in_touch;
+        self.set_timer(&mut state, false, is_in_touch);
+    }
+
+    /// Prepares a leader for a write. If the quorum does not answer, openraft will refuse the write.
+    pub(crate) async fn wake(&self) {
+        self.stay_awake();
+        if self.state.lock().has_slept {
+            metrics::counter!("cirrus_group_wakes_total").increment(1);
+            let recent = LinearizerOption::new(Some(Duration::from_millis(self.timing.election_max_ms / 2)), true);
+            if let Err(error) = Box::pin(self.group.get_read_linearizer(recent)).await {
+                tracing::debug!(%error, "a leader has woken without a quorum");
+            }
+            let mut state = self.state.lock();
+            state.has_slept = state.is_asleep;
+        }
+    }
+
+    /// Ends the shared heartbeats for the rest of the term. If the hand-over fails, the followers must time out.
+    pub(crate) fn hand_over(&self, term: u64) {
+        self.state.lock().handed_over_in = Some(term);
+    }
+
+    fn set_timer(&self, state: &mut State, is_asleep: bool, is_in_touch: bool) {
+        if (state.is_asleep || state.is_in_touch) != (is_asleep || is_in_touch) {
+            self.group.runtime_config().tick(!is_asleep && !is_in_touch);
+        }
+        (state.is_asleep, state.is_in_touch) = (is_asleep, is_in_touch);
+        state.has_slept |= is_asleep;
+    }
+
+    /// Puts a follower to sleep, since it has confirmed a shared heartbeat.
+    pub(crate) fn follow(&self, term: u64) {
+        let Timing { election_min_ms, election_max_ms, .. } = self.timing;
+        let timeout = Duration::from_millis(election_max_ms + rand::random_range(election_min_ms..election_max_ms));
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        (state.mode, state.contact) = (Mode::Following { term, until: now + timeout }, Some(now));
+        self.set_timer(&mut state, true, false);
+    }
+
+    fn note_confirmed(&self, replica_id: u64, sent: Instant) {
+        if let Mode::Idle(idle) = &mut self.state.lock().mode
+            && sent >= idle.since
+            && let Some(follower) = idle.followers.iter_mut().find(|follower| follower.replica_id == replica_id)
+        {
+            follower.confirmed = follower.confirmed.max(Some(sent));
+        }
+    }
+
+    /// Advances by one heartbeat. Adds the shard to the round if it is idle.
+    fn step(&self, shard: &Shard, now: Instant, round: &mut Round) {
+        let patience = Duration::from_millis(self.timing.election_min_ms);
+        let mut state = self.state.lock();
+        state.mode = match std::mem::take(&mut state.mode) {
+            Mode::Following { term, until } if now < until && shard.term() == term => Mode::Following { term, until },
+            _ if !shard.leads() || state.handed_over_in == Some(shard.term()) => Mode::Awake,
+            Mode::Idle(idle)
+                if shard.rests_at(&idle.claim) && now < idle.confirmed(now).unwrap_or(idle.since) + patience =>
+            {
+                Mode::Idle(idle)
+            }
+            Mode::Counting(count) if count < self.timing.idle_heartbeats => Mode::Counting(count + 1),
+            Mode::Counting(_) => Idle::begin(shard, now, patience).map_or(Mode::Awake, Mode::Idle),
+            _ => Mode::Counting(1),
+        };
+        let mut is_asleep = matches!(state.mode, Mode::Following { .. });
+        if let Mode::Idle(idle) = &state.mode {
+            for follower in &idle.followers {
+                round.entry(follower.node_id).or_insert_with(|| (follower.link.clone(), Vec::new())).1.push(idle.claim);
+            }
+            let confirmed = idle.confirmed(now);
+            (is_asleep, state.contact) = (confirmed.is_some(), confirmed.or(state.contact));
+        }
+        let applied_before = std::mem::replace(&mut state.applied_next, shard.applied_next());
+        let has_new_entries = applied_before != state.applied_next;
+        let is_in_touch = !is_asleep && self.is_in_touch(shard, has_new_entries, now);
+        self.set_timer(&mut state, is_asleep, is_in_touch);
+    }
+
+    /// Whether the replica needs neither a heartbeat nor an election before the next step.
+    fn is_in_touch(&self, shard: &Shard, has_new_entries: bool, now: Instant) -> bool {
+        let recently = Duration::from_millis(self.timing.election_min_ms / 2);
+        if !shard.believes_to_lead() {
+            return shard.lease().renewed().is_some_and(|heard| now < heard + recently);
+        }
+        let metrics = self.group.data_metrics();
+        let metrics = metrics.borrow_watched();
+        let mut followers = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != shard.replica_id());
+        has_new_entries && followers.all(|(_, sent)| sent.is_some_and(|sent| sent.elapsed() < recently))
+    }
+}
+
+impl Idle {
+    fn begin(shard: &Shard, now: Instant, patience: Duration) -> Option<Idle> {
+        let last_index = shard.applied_next().checked_sub(1)?;
+        let claim =
+            pb::Leadership { shard_id: shard.id(), term: shard.term(), replica_id: shard.replica_id(), last_index };
+        let members = shard.group().server_metrics().borrow_watched().membership_config.clone();
+        let others = members.membership().nodes().filter(|(id, _)| **id != claim.replica_id);
+        let followers: Vec<Follower> = others
+            .map(|(id, node)| Follower {
+                replica_id: *id,
+                node_id: node.node_id,
+                link: shard.links().to(node),
+                confirmed: None,
+            })
+            .collect();
+        let acknowledged = shard.group().data_metrics().borrow_watched().last_quorum_acked;
+        let is_in_touch = followers.is_empty() || acknowledged.is_some_and(|at| at.elapsed() < patience);
+        let may_rest =
+            is_in_touch && shard.rests_at(&claim) && followers.iter().all(|follower| follower.link.is_connected());
+        may_rest.then_some(Idle { claim, since: now, followers })
+    }
+
+    /// Returns when the last heartbeat that all followers have confirmed was sent.
+    fn confirmed(&self, now: Instant) -> Option<Instant> {
+        self.followers.iter().map(|follower| follower.confirmed).min().unwrap_or(Some(now))
+    }
+}
+
+/// Sends the shared heartbeats, and puts groups to sleep or wakes them, until the groups are gone.
+pub(crate) async fn share_heartbeats(groups: Weak<Groups>, links: Arc<Links>, timing: Timing) {
+    metrics::describe_counter!("cirrus_group_wakes_total", "Writes that first had to wake their group");
+    metrics::describe_gauge!("cirrus_replicas_asleep", "Replicas whose groups sleep because they are idle");
+    let asleep = metrics::gauge!("cirrus_replicas_asleep");
+    let bound = Duration::from_millis(timing.election_min_ms);
+    // A sleeping leader wakes after `bound` without a confirmation, so two heartbeats in that time are enough.
+    let sleeping_steps = (timing.election_min_ms / 2 / timing.heartbeat_ms.max(1)).max(1);
+    for step in 0..u64::MAX {
+        tokio::time::sleep(Duration::from_millis(timing.heartbeat_ms)).await;
+        let Some(groups) = groups.upgrade() else { return };
+        let (shards, now, mut round) = (groups.all(), Instant::now(), Round::new());
+        let is_due = |shard: &&Arc<Shard>| step.is_multiple_of(sleeping_steps) || !(shard.is_asleep() && shard.leads());
+        shards.values().filter(is_due).for_each(|shard| shard.sleep().step(shard, now, &mut round));
+        asleep.set(shards.values().filter(|shard| shard.is_asleep()).count() as f64);
+        // Version 0.1 does not know shared heartbeats. Without confirmations, the groups stay awake.
+        if links.peers().feature_level() < feature_level::LAYOUT {
+            continue;
+        }
+        for (link, leaderships) in round.into_values() {
+            let groups = Arc::downgrade(&groups);
+            tokio::spawn(async move {
+                let answer =
+                    link.ask(Target::default(), Body::SharedHeartbeat(pb::ConfirmLeader { leaderships }), bound).await;
+                // Without an answer, the next steps wake the groups.
+                let (Ok(Body::ConfirmLeaderResponse(answer)), Some(groups)) = (answer, groups.upgrade()) else {
+                    return;
+                };
+                for pb::ConfirmedLeadership { shard_id, replica_id } in answer.confirmed {
+                    groups.get(shard_id).inspect(|shard| shard.sleep().note_confirmed(replica_id, now));
+                }
+            });
+        }
+    }
+}

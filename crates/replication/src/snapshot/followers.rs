@@ -1,0 +1,164 @@
+//! Sends snapshots to followers that lag behind their leader. A follower that is still too slow has to start over with a newer snapshot.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use cirrus_storage::ShardLog;
+use openraft::errors::{NetworkError, RPCError, Unreachable};
+use openraft::type_config::alias::SnapshotOf;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::Instant;
+
+use crate::node::Node;
+use crate::raft::types::{TypeConfig, Vote};
+use crate::snapshot::source::SnapshotSource;
+use crate::snapshot::transfer;
+use crate::transport::link::{Call, Target};
+use crate::transport::links::Links;
+
+/// Maximum number of snapshots that a node sends at the same time, for all shards together. The limit is low, since each transfer keeps
+/// files on disk that the shard itself no longer needs.
+pub(crate) const TRANSFERS_MAX: usize = 2;
+/// How long the log keeps the entries after a snapshot once the snapshot's transfer has ended or failed. During this time, openraft updates
+/// the follower's position or tries again.
+const GRACE: Duration = Duration::from_secs(10);
+/// How long to wait before each attempt to send a snapshot to a node whose disk is nearly full.
+const LOW_DISK_DELAY: Duration = Duration::from_secs(5);
+
+/// Keeps track of the streams and snapshots through which a shard's leader updates its followers.
+pub(crate) struct Followers {
+    shard_id: u32,
+    log: ShardLog,
+    /// Limits the transfers of all shards on the node.
+    transfers: Arc<Semaphore>,
+    followers: Mutex<HashMap<u64, Follower>>,
+}
+
+#[derive(Default)]
+struct Follower {
+    /// The open stream that sends entries to the follower.
+    entries: Weak<Call>,
+    snapshot: Option<SentSnapshot>,
+}
+
+struct SentSnapshot {
+    last_index: u64,
+    /// When the transfer ended, successfully or not.
+    ended: Option<Instant>,
+    given_up: Arc<Notify>,
+}
+
+impl SentSnapshot {
+    fn is_needed(&self) -> bool {
+        self.ended.is_none_or(|ended| ended.elapsed() < GRACE)
+    }
+}
+
+impl Followers {
+    pub(crate) fn new(shard_id: u32, log: ShardLog, transfers: Arc<Semaphore>) -> Arc<Self> {
+        Arc::new(Followers { shard_id, log, transfers, followers: Mutex::default() })
+    }
+
+    /// Returns the newest term in which this replica has voted.
+    pub(crate) fn term(&self) -> u64 {
+        self.log.vote().map_or(0, |vote| vote.term)
+    }
+
+    /// Records the stream that now sends entries to a follower.
+    pub(crate) fn streams_to(&self, follower: u64, entries: &Arc<Call>) {
+        self.followers.lock().entry(follower).or_default().entries = Arc::downgrade(entries);
+    }
+
+    /// Returns the index of the last entry in the snapshot that a follower is receiving or has just received.
+    pub(crate) fn snapshot_sent_to(&self, follower: u64) -> Option<u64> {
+        let followers = self.followers.lock();
+        let snapshot = followers.get(&follower)?.snapshot.as_ref()?;
+        snapshot.is_needed().then_some(snapshot.last_index)
+    }
+
+    /// Cancels everything that is being sent to a follower whose next entries are about to be purged. openraft then starts over with a
+    /// snapshot.
+    pub(crate) fn leave_behind(&self, follower: u64) {
+        let Some(left) = self.followers.lock().remove(&follower) else { return };
+        tracing::warn!(
+            shard = self.shard_id,
+            follower,
+            "a follower is too slow for the log that is kept; it starts over"
+        );
+        metrics::counter!("cirrus_followers_left_behind_total", "shard" => self.shard_id.to_string()).increment(1);
+        if let Some(entries) = left.entries.upgrade() {
+            entries.forget();
+        }
+        if let Some(snapshot) = left.snapshot {
+            snapshot.given_up.notify_one();
+        }
+    }
+
+    /// Sends a snapshot to a follower. If too many transfers are already running, first waits until one of them has ended. Until the
+    /// transfer has ended, the log keeps the entries after the snapshot. Returns the follower's vote.
+    pub(crate) async fn send_snapshot(
+        &self,
+        target: Target,
+        node: &Node,
+        links: &Links,
+        vote: Vote,
+        snapshot: SnapshotOf<TypeConfig, SnapshotSource>,
+    ) -> Result<Vote, RPCError<TypeConfig>> {
+        let unreachable = |problem: String| RPCError::Unreachable(Unreachable::from_string(problem));
+        let follower = target.replica_id;
+        if !links.to(node).is_connected() {
+            return Err(unreachable("there is no link to it".to_owned()));
+        }
+        let last_index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
+        let sending = self.begin(follower, last_index);
+        if self.log.state().last_purged.is_some_and(|purged| purged.index > last_index) {
+            // openraft tries again immediately, with the newest snapshot.
+            return Err(RPCError::Network(NetworkError::from_string("the log no longer continues the snapshot")));
+        }
+        let transfer = async {
+            // The node will probably refuse the snapshot. Do not try too often, since each attempt flushes the shard's state on this node.
+            if links.peers().space().is_peer_low(node.node_id) {
+                tokio::time::sleep(LOW_DISK_DELAY).await;
+            }
+            let _place = self.transfers.acquire().await.map_err(|error| error.to_string())?;
+            let (meta, files) =
+                snapshot.snapshot.clone().files(snapshot.meta).await.map_err(|error| error.to_string())?;
+            let last_split = snapshot.snapshot.last_split().await.map_err(|error| error.to_string())?;
+            transfer::send(links, node, target, vote, meta, last_split, files).await
+        };
+        tokio::select! {
+            sent = transfer => sent.map_err(|problem| {
+                tracing::warn!(shard = self.shard_id, follower, problem, "a snapshot was not sent");
+                unreachable(problem)
+            }),
+            () = sending.given_up.notified() => Err(unreachable("the log no longer continues the snapshot".to_owned())),
+        }
+    }
+
+    fn begin(&self, follower: u64, last_index: u64) -> Sending<'_> {
+        let given_up = Arc::new(Notify::new());
+        let snapshot = SentSnapshot { last_index, ended: None, given_up: given_up.clone() };
+        self.followers.lock().entry(follower).or_default().snapshot = Some(snapshot);
+        Sending { followers: self, follower, given_up }
+    }
+}
+
+/// A running transfer.
+struct Sending<'a> {
+    followers: &'a Followers,
+    follower: u64,
+    given_up: Arc<Notify>,
+}
+
+impl Drop for Sending<'_> {
+    fn drop(&mut self) {
+        let mut followers = self.followers.followers.lock();
+        let snapshot = followers.get_mut(&self.follower).and_then(|follower| follower.snapshot.as_mut());
+        // Ignore the snapshot if it belongs to a later transfer.
+        if let Some(snapshot) = snapshot.filter(|snapshot| Arc::ptr_eq(&snapshot.given_up, &self.given_up)) {
+            snapshot.ended = Some(Instant::now());
+        }
+    }
+}

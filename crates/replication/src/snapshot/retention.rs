@@ -1,0 +1,212 @@
+//! Decides how much of its log a shard keeps, based on the log's size and the followers' positions.
+//!
+//! ```text
+//!   purged        upto                  snapshot          applied
+//!     ├────────────┼───── keep ─────────────┼──── up to snapshot_* ──┤
+//!                  └ earlier if a reachable follower needs older entries, but at most catch_up_bytes are kept
+//! ```
+//! The decision is a pure function of these positions and sizes. [`trimming`](crate::replication::trimming) collects them, and carries out the plan.
+
+use cirrus_storage::ShardLog;
+
+use crate::timing::Timing;
+
+/// Limits on one shard's log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Bounds {
+    /// The next snapshot is due after this many applied entries or this many bytes of applied entries, whichever comes first.
+    snapshot_entries: u64,
+    snapshot_bytes: u64,
+    /// Maximum number and total size of the entries that are kept although a snapshot covers them, unless a follower needs more.
+    keep_entries: u64,
+    keep_bytes: u64,
+    /// Maximum total size of the entries kept for followers that are catching up, in bytes.
+    catch_up_bytes: u64,
+}
+
+/// On a small or nearly full disk, the logs of a node may still take up this much.
+const NODE_BYTES_MIN: u64 = 64 << 20;
+
+impl Bounds {
+    /// Returns the limits for each shard of a node. `bytes` is the total size of the logs of all these shards, and `free` the free space on
+    /// their disk. If the logs are larger than the configured maximum, or take up more than a quarter of the space that they could have,
+    /// each shard is limited to an equal share.
+    pub(crate) fn new(timing: &Timing, bytes: u64, free: u64, shards: usize) -> Self {
+        let own = Bounds {
+            snapshot_entries: timing.snapshot_log_entries,
+            snapshot_bytes: timing.snapshot_log_bytes,
+            keep_entries: timing.keep_log_entries,
+            keep_bytes: timing.keep_log_bytes,
+            catch_up_bytes: timing.catch_up_log_bytes,
+        };
+        let most = timing.node_log_bytes.min((bytes.saturating_add(free) / 4).max(NODE_BYTES_MIN));
+        if bytes <= most {
+            return own;
+        }
+        let share = most / shards.max(1) as u64;
+        Bounds {
+            snapshot_bytes: own.snapshot_bytes.min(share / 2),
+            keep_bytes: own.keep_bytes.min(share / 4),
+            catch_up_bytes: own.catch_up_bytes.min(share),
+            ..own
+        }
+    }
+}
+
+/// Measures the parts of a log.
+pub(crate) trait Sizes {
+    /// Returns the total size of the entries after `index`.
+    fn bytes_after(&self, index: u64) -> u64;
+    /// Returns the last index to purge so that the remaining entries, up to and including `last`, take up at most `bytes`.
+    fn index_before(&self, last: u64, bytes: u64) -> Option<u64>;
+}
+
+impl Sizes for ShardLog {
+    fn bytes_after(&self, index: u64) -> u64 {
+        ShardLog::bytes_after(self, index)
+    }
+
+    fn index_before(&self, last: u64, bytes: u64) -> Option<u64> {
+        ShardLog::index_before(self, last, bytes)
+    }
+}
+
+/// A replica's positions: the indexes of the last entry in its log, in its state and in its snapshot, and of the last purged entry.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Standing {
+    pub(crate) last: u64,
+    pub(crate) applied: u64,
+    pub(crate) snapshot: Option<u64>,
+    pub(crate) purged: Option<u64>,
+    /// For a leader: the reachable followers, each with its last entry, or with the last entry of the snapshot that it is receiving.
+    pub(crate) followers: Vec<(u64, u64)>,
+    /// The last entry that all archives have. Every replica keeps the later ones as if a follower needed them, since it may lead next.
+    pub(crate) archived: Option<u64>,
+}
+
+/// The next steps that keep a log short.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Plan {
+    pub(crate) takes_snapshot: bool,
+    /// Purge all entries up to and including this one.
+    pub(crate) purge_upto: Option<u64>,
+    /// Followers that still need some of the entries that will be purged.
+    pub(crate) left_behind: Vec<u64>,
+}
+
+impl Plan {
+    pub(crate) fn new(standing: &Standing, bounds: &Bounds, log: &impl Sizes) -> Self {
+        let since = standing.snapshot.unwrap_or(0);
+        let entries = standing.applied.saturating_sub(since);
+        let bytes = log.bytes_after(since).saturating_sub(log.bytes_after(standing.applied));
+        let takes_snapshot = entries > 0 && (entries >= bounds.snapshot_entries || bytes >= bounds.snapshot_bytes);
+
+        let Some(snapshot) = standing.snapshot else { return Plan { takes_snapshot, ..Plan::default() } };
+        let purged = standing.purged.unwrap_or(0);
+        let by_bytes = log.index_before(snapshot, bounds.keep_bytes);
+        let wanted = by_bytes.max(snapshot.checked_sub(bounds.keep_entries)).unwrap_or(0);
+        // A follower that needs entries which are already purged gets a snapshot instead, so the log need not keep any entries for it.
+        let following = || standing.followers.iter().filter(|(_, has)| *has >= purged);
+        let needed = following().map(|(_, has)| *has).chain(standing.archived).min().unwrap_or(u64::MAX);
+        let most = log.index_before(standing.last, bounds.catch_up_bytes).unwrap_or(0).min(snapshot);
+        let upto = wanted.min(needed).max(most);
+        if upto <= purged {
+            return Plan { takes_snapshot, ..Plan::default() };
+        }
+        let left_behind = following().filter(|(_, has)| *has < upto).map(|(id, _)| *id).collect();
+        Plan { takes_snapshot, purge_upto: Some(upto), left_behind }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A log whose last entry has this index. Each entry is ten bytes long.
+    struct Tens(u64);
+
+    impl Sizes for Tens {
+        fn bytes_after(&self, index: u64) -> u64 {
+            10 * self.0.saturating_sub(index)
+        }
+
+        fn index_before(&self, last: u64, bytes: u64) -> Option<u64> {
+            last.checked_sub(bytes / 10)
+        }
+    }
+
+    const BOUNDS: Bounds = Bounds {
+        snapshot_entries: 1000,
+        snapshot_bytes: 500,
+        keep_entries: 1000,
+        keep_bytes: 200,
+        catch_up_bytes: 3000,
+    };
+
+    fn plan(standing: Standing) -> Plan {
+        Plan::new(&standing, &BOUNDS, &Tens(standing.last))
+    }
+
+    fn at(last: u64, snapshot: u64, purged: u64, followers: &[(u64, u64)]) -> Standing {
+        let (snapshot, purged) = (Some(snapshot), Some(purged));
+        Standing { last, applied: last, snapshot, purged, followers: followers.to_vec(), archived: None }
+    }
+
+    fn purge(upto: u64) -> Plan {
+        Plan { purge_upto: Some(upto), ..Plan::default() }
+    }
+
+    #[test]
+    fn a_snapshot_is_due_after_bytes_or_entries_that_were_applied() {
+        let new = |last, applied| Standing { last, applied, ..Standing::default() };
+        assert!(!plan(new(49, 49)).takes_snapshot);
+        assert!(plan(new(50, 50)).takes_snapshot);
+        assert!(!plan(new(90, 49)).takes_snapshot, "what is not applied is in no snapshot");
+        assert!(!plan(at(149, 100, 100, &[])).takes_snapshot);
+        assert!(plan(at(150, 100, 100, &[])).takes_snapshot);
+        let few_entries = Bounds { snapshot_entries: 5, ..BOUNDS };
+        assert!(Plan::new(&at(105, 100, 100, &[]), &few_entries, &Tens(105)).takes_snapshot);
+    }
+
+    #[test]
+    fn what_is_kept_behind_a_snapshot_is_bounded_in_bytes_and_entries() {
+        assert_eq!(plan(at(100, 100, 0, &[])), purge(80));
+        assert_eq!(plan(at(100, 100, 80, &[])), Plan::default());
+        let few_entries = Bounds { keep_entries: 5, ..BOUNDS };
+        assert_eq!(Plan::new(&at(100, 100, 0, &[]), &few_entries, &Tens(100)), purge(95));
+    }
+
+    #[test]
+    fn entries_stay_for_a_follower_that_is_reached_until_they_are_too_many() {
+        assert_eq!(plan(at(149, 100, 10, &[(2, 149), (3, 30)])), purge(30));
+        assert_eq!(plan(at(149, 100, 30, &[(2, 149), (3, 30)])), Plan::default());
+        assert_eq!(plan(at(340, 330, 30, &[(2, 340), (3, 30)])), Plan { left_behind: vec![3], ..purge(40) });
+        assert_eq!(plan(at(149, 100, 30, &[(2, 149), (3, 29)])), purge(80), "it gets a snapshot in any case");
+    }
+
+    #[test]
+    fn entries_stay_for_an_archive_until_they_are_too_many() {
+        let archived = |index, standing| plan(Standing { archived: Some(index), ..standing });
+        assert_eq!(archived(30, at(149, 100, 10, &[])), purge(30));
+        assert_eq!(archived(5, at(149, 100, 10, &[])), Plan::default(), "a new shard has its parent's index");
+        assert_eq!(archived(30, at(340, 330, 30, &[])), purge(40));
+    }
+
+    #[test]
+    fn a_node_with_too_much_log_gives_each_shard_its_share() {
+        let timing = Timing { node_log_bytes: 4000, snapshot_log_bytes: 500, keep_log_bytes: 500, ..Timing::default() };
+        let bounds = |bytes| Bounds::new(&timing, bytes, u64::MAX, 8);
+        assert_eq!((bounds(4000).snapshot_bytes, bounds(4000).keep_bytes), (500, 500));
+        let short = bounds(4001);
+        assert_eq!((short.snapshot_bytes, short.keep_bytes, short.catch_up_bytes), (250, 125, 500));
+    }
+
+    #[test]
+    fn on_a_small_disk_the_logs_leave_space_for_data() {
+        let bounds = |bytes, free| Bounds::new(&Timing::default(), bytes, free, 8);
+        assert_eq!(bounds(600 << 20, 10 << 30), bounds(0, u64::MAX), "there is enough space");
+        assert_eq!(bounds(600 << 20, 40 << 20).catch_up_bytes, 20 << 20);
+        assert_eq!(bounds(100 << 20, 0).catch_up_bytes, NODE_BYTES_MIN / 8);
+        assert_eq!(bounds(NODE_BYTES_MIN, 0), bounds(0, u64::MAX), "short logs stay as they are");
+    }
+}

@@ -1,0 +1,491 @@
+//! Records what this node knows about other nodes, and checks that each node on a link is the node that it claims to be.
+//!
+//! Each side of a link begins with a greeting that states its cluster, node and incarnation, and the number of the log record that marks
+//! its start. A node is refused if it belongs to another cluster, returns with data that counts as lost, or runs on an older copy of its
+//! data. Such a copy lacks acknowledged entries and votes, so the node could vote for a leader that lacks those entries, too. A node
+//! therefore stops its groups as soon as another node refuses it for this reason.
+//!
+//! To detect an older copy, each start writes a numbered record to the log, and each ping reports the number of the last record. When the
+//! node starts again, the number of its new record must therefore be higher than the highest reported number, by at least the number of
+//! starts since that report. Starting an older copy again and again does not get it accepted: each start adds only one record, but also
+//! raises the required number by one. Peers keep these reports on disk, so the check also works after all nodes have been restarted: see
+//! `peer_records`.
+//!
+//! Somebody may also start a copy while the original is still running. As long as a peer hears from the original, it does not accept the
+//! copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicU32;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use cirrus_proto::feature_level;
+use cirrus_proto::internal::v1 as pb;
+use cirrus_storage::NodeLog;
+use parking_lot::Mutex;
+use tokio::sync::{broadcast, watch};
+use tokio::time::Instant;
+
+use crate::health::clock::NodeClock;
+use crate::health::contacts::Contacts;
+use crate::health::disk_health::DiskHealth;
+use crate::health::disk_space::DiskSpace;
+use crate::node::{Incarnation, Node};
+use crate::transport::leaders::Leaders;
+use crate::transport::link::SILENCE_MAX;
+
+/// This node, and what it knows about the others.
+pub(crate) struct Peers {
+    own: Node,
+    cluster_id: OnceLock<String>,
+    /// The number of the log record that marks this start.
+    start_record: u64,
+    /// A random number above 0 that identifies this start.
+    start_id: u64,
+    log: Weak<NodeLog>,
+    /// Another node's message, if that node has found that this one runs on an older copy of its data. In that case, this node must not
+    /// take part in any group.
+    outdated: watch::Sender<Option<String>>,
+    clock: Arc<NodeClock>,
+    space: Arc<DiskSpace>,
+    known: Mutex<BTreeMap<u64, Known>>,
+    /// The reasons why other nodes refuse this one, by the ids of these nodes.
+    refusals: Mutex<BTreeMap<u64, String>>,
+    /// Why this node refused links, and when it last logged each reason.
+    logged: Mutex<BTreeMap<String, Instant>>,
+    leaders: Leaders,
+    contacts: Mutex<Contacts>,
+    /// Reports the ids of nodes whose processes have ended.
+    ended_processes: broadcast::Sender<u64>,
+    feature_level: AtomicU32,
+    /// The nodes that were removed from the cluster.
+    removed: Mutex<BTreeSet<u64>>,
+    /// The last node of another cluster that greeted this one, and when.
+    foreigner: Mutex<Option<(Instant, String)>>,
+}
+
+struct Known {
+    /// The other node's identity and addresses, as of the latest start that this node knows about.
+    node: Node,
+    /// Earlier incarnations of the node, whose data was lost.
+    replaced: Vec<Incarnation>,
+    /// Identifies the node's latest start; 0 if this node knows that start only from the catalog.
+    start_id: u64,
+    /// The highest log record number that this incarnation has reported.
+    last_record: u64,
+    disk: DiskHealth,
+    round_trip: Option<Duration>,
+    /// When the node last reported a record since its latest start; `None` if it has not, or if its link has ended.
+    heard: Option<Instant>,
+    /// Another address at which the node may now be reachable.
+    hint: String,
+}
+
+/// A node that opened a link to this one.
+#[derive(Clone, Debug)]
+pub(crate) struct Caller {
+    pub(crate) node: Node,
+    start_id: u64,
+}
+
+const REFUSAL_LOGGED_EVERY: Duration = Duration::from_secs(60);
+/// Maximum number of different reasons for refusals that are logged within [`REFUSAL_LOGGED_EVERY`]. Without a limit, strangers could flood
+/// the log output.
+const REFUSALS_LOGGED_MAX: usize = 32;
+
+/// The message that refuses a node which runs on an older copy of its data. The refused node recognises this text, and stops its groups.
+pub(crate) const OLDER_COPY: &str = "runs on an older copy of its data, which lacks what it acknowledged later. While most nodes are well, \
+                          remove its data directory and start it: they fill it again";
+
+impl Known {
+    fn new(node: Node, replaced: Vec<Incarnation>) -> Self {
+        Known {
+            node,
+            replaced,
+            start_id: 0,
+            last_record: 0,
+            disk: DiskHealth::default(),
+            round_trip: None,
+            heard: None,
+            hint: String::new(),
+        }
+    }
+
+    fn note(&mut self, node: &Node, greeting: &pb::Greeting) {
+        if self.start_id != greeting.start_id {
+            self.heard = None;
+        }
+        self.node = node.clone();
+        self.start_id = greeting.start_id;
+        self.last_record = self.last_record.max(greeting.start_record);
+    }
+
+    /// Whether the process of the node's latest start is still running. When a process ends, its links close or become silent.
+    fn runs(&self) -> bool {
+        self.heard.is_some_and(|heard| heard.elapsed() < SILENCE_MAX)
+    }
+
+    /// Whether the log of the greeting node lacks records that this incarnation has already reported.
+    fn lacks_records(&self, node: &Node, greeting: &pb::Greeting) -> bool {
+        match node.starts.checked_sub(self.node.starts) {
+            None => true,
+            Some(0) if self.start_id != 0 => greeting.start_id != self.start_id,
+            // If this node knows the latest start only from the catalog, the difference may be 0, although all reports are from earlier
+            // starts. Therefore count at least one.
+            Some(starts) => greeting.start_record < self.last_record.saturating_add(starts.max(1)),
+        }
+    }
+}
+
+impl Peers {
+    /// A node that has no log and no limit on its disk space.
+    #[cfg(test)]
+    pub(crate) fn alone(own: Node, start_record: u64, start_id: u64) -> Self {
+        Peers::new(own, start_record, start_id, Weak::new(), NodeClock::of_system(), DiskSpace::unlimited())
+    }
+
+    pub(crate) fn new(
+        own: Node,
+        start_record: u64,
+        start_id: u64,
+        log: Weak<NodeLog>,
+        clock: Arc<NodeClock>,
+        space: Arc<DiskSpace>,
+    ) -> Self {
+        Peers {
+            contacts: Mutex::new(Contacts::new(own.node_id)),
+            own,
+            cluster_id: OnceLock::new(),
+            start_record,
+            start_id: start_id.max(1),
+            log,
+            outdated: watch::Sender::new(None),
+            clock,
+            space,
+            known: Mutex::default(),
+            refusals: Mutex::default(),
+            logged: Mutex::default(),
+            leaders: Leaders::default(),
+            ended_processes: broadcast::Sender::new(64),
+            feature_level: AtomicU32::new(feature_level::FIRST),
+            removed: Mutex::default(),
+            foreigner: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn own(&self) -> &Node {
+        &self.own
+    }
+
+    pub(crate) fn clock(&self) -> &Arc<NodeClock> {
+        &self.clock
+    }
+
+    pub(crate) fn leaders(&self) -> &Leaders {
+        &self.leaders
+    }
+
+    pub(crate) fn ended_processes(&self) -> &broadcast::Sender<u64> {
+        &self.ended_processes
+    }
+
+    pub(crate) fn space(&self) -> &DiskSpace {
+        &self.space
+    }
+
+    /// Whether the voters that are up and have enough disk space are too few for a majority. Returns false if no voter is short of space.
+    pub(crate) fn is_majority_short_of_space(&self, voters: &BTreeSet<u64>) -> bool {
+        let low = self.space.low_nodes(self.own.node_id);
+        let known = self.known.lock();
+        let runs = |id: &u64| *id == self.own.node_id || known.get(id).is_some_and(Known::runs);
+        let short = voters.iter().filter(|id| low.contains(id) || !runs(id)).count();
+        // If this replica is new, `voters` is empty, since the replica does not know them yet.
+        !voters.is_disjoint(&low) && short * 2 >= voters.len()
+    }
+
+    /// Returns a ping, which reports on this node's log, clock and disk.
+    pub(crate) fn ping(&self) -> pb::Ping {
+        let log = self.log.upgrade();
+        let (last_record, disk) = log.map(|log| (log.last_record(), DiskHealth::of(&log))).unwrap_or_default();
+        pb::Ping {
+            last_record,
+            disk_wait_ms: disk.wait.as_millis() as u64,
+            disk_failed: disk.has_failed,
+            clock_ms: self.clock.system_ms(),
+            disk_low: self.space.is_low(),
+            leads: self.leaders.own().borrow().clone(),
+            contacts: Vec::new(),
+        }
+    }
+
+    /// Sets the cluster. Only the first call has an effect, since a node never changes its cluster.
+    pub(crate) fn set_cluster(&self, cluster_id: &str) {
+        let _ = self.cluster_id.set(cluster_id.to_owned());
+    }
+
+    pub(crate) fn cluster_id(&self) -> Option<&String> {
+        self.cluster_id.get()
+    }
+
+    pub(crate) fn greeting(&self) -> pb::Greeting {
+        pb::Greeting {
+            cluster_id: self.cluster_id.get().cloned().unwrap_or_default(),
+            node: Some(self.own.clone().into()),
+            start_record: self.start_record,
+            start_id: self.start_id,
+            feature_level_max: feature_level::MAX,
+            clock_ms: self.clock.system_ms(),
+        }
+    }
+
+    /// If another node has found that this one runs on an older copy of its data, returns that node's message. In that case, this node must
+    /// not take part in any group.
+    pub(crate) fn outdated(&self) -> Option<String> {
+        self.outdated.borrow().clone()
+    }
+
+    /// Waits until another node finds that this one runs on an older copy of its data. Returns that node's message.
+    pub(crate) async fn until_outdated(&self) -> String {
+        let mut outdated = self.outdated.subscribe();
+        loop {
+            if let Some(why) = outdated.borrow_and_update().clone() {
+                return why;
+            }
+            if outdated.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    /// Stores a node's entry from the catalog.
+    pub(crate) fn learn(&self, node: Node, replaced: Vec<Incarnation>) {
+        let mut known = self.known.lock();
+        match known.get_mut(&node.node_id) {
+            Some(known) if known.node.incarnation == node.incarnation => {
+                known.replaced = replaced;
+                if known.node.starts < node.starts {
+                    known.node = node;
+                    known.start_id = 0;
+                    known.heard = None;
+                }
+            }
+            _ => drop(known.insert(node.node_id, Known::new(node, replaced))),
+        }
+    }
+
+    /// Checks a node that greets this one. Anybody could claim to be that node, so this only stores the stated address, to be tried if the
+    /// node cannot be reached elsewhere.
+    ///
+    /// # Errors
+    /// The reason why this node refuses the other, as a sentence for that node's operator.
+    pub(crate) fn admit(&self, greeting: &pb::Greeting) -> Result<Caller, String> {
+        let node = self.check(greeting)?;
+        if let Some(known) = self.known.lock().get_mut(&node.node_id)
+            && known.node.incarnation == node.incarnation
+        {
+            known.hint = node.address.clone();
+        }
+        Ok(Caller { node, start_id: greeting.start_id })
+    }
+
+    /// Checks a node to which this one has connected, and stores what it reports.
+    ///
+    /// # Errors
+    /// Like [`Peers::admit`].
+    pub(crate) fn meet(&self, greeting: &pb::Greeting) -> Result<Node, String> {
+        let node = self.check(greeting)?;
+        let mut known = self.known.lock();
+        let known = known.entry(node.node_id).or_insert_with(|| Known::new(node.clone(), Vec::new()));
+        if known.node.incarnation == node.incarnation {
+            known.note(&node, greeting);
+        }
+        Ok(node)
+    }
+
+    fn check(&self, greeting: &pb::Greeting) -> Result<Node, String> {
+        let node = greeting.node.clone().ok_or("the greeting names no node")?;
+        let node = Node::try_from(node).map_err(|error| error.to_string())?;
+        let own_cluster = self.cluster_id.get().ok_or_else(|| format!("{} belongs to no cluster yet", self.own))?;
+        if greeting.cluster_id != *own_cluster {
+            let other = &greeting.cluster_id;
+            return Err(format!("{node} belongs to cluster {other:?}, {} to cluster {own_cluster}", self.own));
+        }
+        if node.node_id == self.own.node_id {
+            return Err(format!("{} has the same id as the one at {}", self.own, node.address));
+        }
+        self.check_may_take_part(&node, greeting)?;
+        let known = self.known.lock();
+        let Some(known) = known.get(&node.node_id) else { return Ok(node) };
+        if known.replaced.contains(&node.incarnation) {
+            return Err(format!(
+                "{node} runs on data that was given up: node {} once joined without it. Move the data \
+                 directory aside, and keep it until `cirrus status` shows no warning",
+                node.node_id
+            ));
+        }
+        if known.node.incarnation == node.incarnation {
+            if known.lacks_records(&node, greeting) {
+                return Err(format!("{node} {OLDER_COPY}"));
+            }
+            // This refusal is temporary: after a quick restart, a node may greet its peers before they notice that its old links have
+            // ended.
+            if node.starts > known.node.starts && known.runs() {
+                let (id, address) = (node.node_id, &known.node.address);
+                return Err(format!("{node} has the data of node {id}, which runs at {address}: stop one of them"));
+            }
+        }
+        Ok(node)
+    }
+
+    /// Whether an admitted node may still send requests. Returns false once this node knows that the caller was restarted or lost its data.
+    pub(crate) fn is_still_admitted(&self, caller: &Caller) -> bool {
+        if self.is_removed(caller.node.node_id) {
+            return false;
+        }
+        let (node, known) = (&caller.node, self.known.lock());
+        let Some(known) = known.get(&node.node_id) else { return true };
+        if known.replaced.contains(&node.incarnation) {
+            return false;
+        }
+        let is_another = known.node.starts > node.starts || (known.runs() && known.start_id != caller.start_id);
+        known.node.incarnation != node.incarnation || !is_another
+    }
+
+    /// Records that the link to a node ended.
+    pub(crate) fn link_ended(&self, node: &Node) {
+        self.leaders.forget(node.node_id);
+        if let Some(known) = self.known.lock().get_mut(&node.node_id)
+            && known.node == *node
+        {
+            known.heard = None;
+        }
+    }
+
+    /// Stores the number of a node's last log record, as reported on its link. Returns false if the link must be closed, so that the node
+    /// greets this one again.
+    pub(crate) fn is_still_current(&self, node: &Node, last_record: u64) -> bool {
+        if self.is_removed(node.node_id) {
+            return false;
+        }
+        let mut known = self.known.lock();
+        let Some(known) = known.get_mut(&node.node_id) else { return true };
+        if known.replaced.contains(&node.incarnation) {
+            return false;
+        }
+        if known.node.incarnation != node.incarnation {
+            return true;
+        }
+        // The node was restarted, or it greeted this one before the catalog listed its data directory. It must greet again, so that its log
+        // is checked.
+        if known.node.starts != node.starts || known.start_id == 0 {
+            return false;
+        }
+        known.last_record = known.last_record.max(last_record);
+        known.heard = Some(Instant::now());
+        true
+    }
+
+    /// Stores the condition of a node's disk, as reported on its link.
+    pub(crate) fn note_disk(&self, node_id: u64, ping: &pb::Ping) {
+        if let Some(known) = self.known.lock().get_mut(&node_id) {
+            known.disk = DiskHealth { wait: Duration::from_millis(ping.disk_wait_ms), has_failed: ping.disk_failed };
+        }
+    }
+
+    pub(crate) fn note_round_trip(&self, node_id: u64, round_trip: Duration) {
+        if let Some(known) = self.known.lock().get_mut(&node_id) {
+            known.round_trip = Some(round_trip);
+        }
+    }
+
+    /// Returns how long the last ping to a running node took.
+    pub(crate) fn round_trip(&self, node_id: u64) -> Option<Duration> {
+        self.known.lock().get(&node_id).filter(|known| known.runs())?.round_trip
+    }
+
+    /// Returns the condition of each running node's disk.
+    pub(crate) fn disks(&self) -> BTreeMap<u64, DiskHealth> {
+        let known = self.known.lock();
+        known.iter().filter(|(_, known)| known.runs()).map(|(node_id, known)| (*node_id, known.disk)).collect()
+    }
+
+    /// Returns the records about other nodes, to be restored when this node is started again.
+    pub(crate) fn records(&self) -> pb::PeerRecords {
+        let known = self.known.lock();
+        let record = |known: &Known| pb::PeerRecord {
+            node: Some(known.node.clone().into()),
+            start_id: known.start_id,
+            last_record: known.last_record,
+        };
+        pb::PeerRecords { peers: known.values().filter(|known| known.start_id != 0).map(record).collect() }
+    }
+
+    /// Restores the records that this node stored before it was restarted.
+    pub(crate) fn recall(&self, records: pb::PeerRecords) {
+        let mut known = self.known.lock();
+        for pb::PeerRecord { node, start_id, last_record } in records.peers {
+            if let Some(Ok(node)) = node.map(Node::try_from) {
+                known.insert(node.node_id, Known { start_id, last_record, ..Known::new(node, Vec::new()) });
+            }
+        }
+    }
+
+    /// Returns a node's possible addresses, the most likely one first.
+    pub(crate) fn addresses(&self, node: &Node) -> Vec<String> {
+        let mut addresses = Vec::new();
+        if let Some(known) = self.known.lock().get(&node.node_id)
+            && known.node.incarnation == node.incarnation
+        {
+            addresses.extend([known.hint.clone(), known.node.address.clone()]);
+            if known.runs() {
+                addresses.reverse();
+            }
+        }
+        addresses.push(node.address.clone());
+        let mut seen = BTreeSet::new();
+        addresses.retain(|address| !address.is_empty() && seen.insert(address.clone()));
+        addresses
+    }
+
+    /// Whether the node lost the data of this incarnation.
+    pub(crate) fn is_replaced(&self, node: &Node) -> bool {
+        self.known.lock().get(&node.node_id).is_some_and(|known| known.replaced.contains(&node.incarnation))
+    }
+
+    /// Records that a node refuses this one, or that it no longer does.
+    pub(crate) fn refused_by(&self, node_id: u64, why: Option<String>) {
+        let mut refusals = self.refusals.lock();
+        match why {
+            Some(why) => {
+                if why.ends_with(OLDER_COPY) || why.ends_with(exclusion::REMOVED) {
+                    self.outdated.send_replace(Some(why.clone()));
+                }
+                if refusals.get(&node_id) != Some(&why) {
+                    tracing::warn!(peer = node_id, why, "a node refuses this one");
+                }
+                refusals.insert(node_id, why);
+            }
+            None => drop(refusals.remove(&node_id)),
+        }
+    }
+
+    /// Logs the reason why a link was refused. Each reason is logged at most once per minute, since a refused node tries again several
+    /// times per second.
+    pub(crate) fn log_refusal(&self, why: String) {
+        let mut logged = self.logged.lock();
+        logged.retain(|_, at| at.elapsed() < REFUSAL_LOGGED_EVERY);
+        if logged.len() < REFUSALS_LOGGED_MAX && !logged.contains_key(&why) {
+            tracing::warn!(why, "a link was refused");
+            logged.insert(why, Instant::now());
+        }
+    }
+
+    pub(crate) fn refusals(&self) -> BTreeMap<u64, String> {
+        self.refusals.lock().clone()
+    }
+}
+
+mod exclusion;
+mod hearing;
+#[cfg(test)]
+mod tests;
