@@ -16,7 +16,7 @@ use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::CallResponse;
 use cirrus_proto::{Failure, Reason};
-use cirrus_replication::{Evaluated, Evaluator, Place, Stopped};
+use cirrus_replication::{Evaluated, Evaluator, Stopped, ThreadKind};
 
 use crate::calls::{CallRunner, Calling};
 use crate::catalog::{self, CATALOG_SHARD, CatalogHandle, library_changes, schedules, schemas};
@@ -52,7 +52,7 @@ impl ShardEvaluator {
         &mut self,
         command: &Command,
         transaction: &mut Transaction<'_>,
-        place: Place,
+        thread: ThreadKind,
     ) -> Result<Evaluated, Stopped> {
         match (&command.kind, self.shard_id) {
             (Some(Kind::RequireCatalog(request)), _) => {
@@ -73,7 +73,7 @@ impl ShardEvaluator {
                 Ok(evaluated(restores::load(request, transaction)?))
             }
             (Some(kind), CATALOG_SHARD) => self.change_catalog(kind, command, transaction),
-            (Some(kind), _) => self.run_on_data(kind, command, transaction, place),
+            (Some(kind), _) => self.run_on_data(kind, command, transaction, thread),
             (None, _) => Ok(Evaluated { reply: evaluate(command, transaction)?, procedure: None }),
         }
     }
@@ -107,15 +107,15 @@ impl ShardEvaluator {
         kind: &Kind,
         command: &Command,
         transaction: &mut Transaction<'_>,
-        place: Place,
+        thread: ThreadKind,
     ) -> Result<Evaluated, Stopped> {
         Ok(evaluated(match kind {
             Kind::Call(request) => {
-                let (response, version) = self.calls.call(request, transaction, place, &mut self.sql)?;
+                let (response, version) = self.calls.call(request, transaction, thread, &mut self.sql)?;
                 let procedure = response.failure.is_none().then(|| (request.procedure.clone(), version));
                 return Ok(Evaluated { procedure, ..evaluated(reply::Kind::Call(response)) });
             }
-            Kind::RunSchedule(request) => return self.run_schedule(request, transaction, place),
+            Kind::RunSchedule(request) => return self.run_schedule(request, transaction, thread),
             Kind::SweepLeftovers(_) => {
                 reply::Kind::Sweep(split::sweep_leftovers(transaction, cirrus_sql::slot_of_key)?)
             }
@@ -135,13 +135,13 @@ impl ShardEvaluator {
         &mut self,
         command: &Command,
         transaction: &mut Transaction<'_>,
-        place: Place,
+        thread: ThreadKind,
     ) -> Result<Evaluated, Stopped> {
         if let Admission::Repeat(reply) = sessions::admit(transaction, command)? {
             return Ok(Evaluated { reply: *reply, procedure: None });
         }
         let before = transaction.savepoint();
-        let evaluated = match self.run(command, transaction, place) {
+        let evaluated = match self.run(command, transaction, thread) {
             Ok(evaluated) => evaluated,
             // If the request has an id, a procedure's answer is stored under it, even if the answer is an error.
             Err(Stopped::Failed(failure))
@@ -172,13 +172,13 @@ impl ShardEvaluator {
         &mut self,
         command: &Command,
         transaction: &mut Transaction<'_>,
-        place: Place,
+        thread: ThreadKind,
     ) -> Result<Evaluated, Stopped> {
         match &command.kind {
             Some(Kind::Call(request)) if request.dry_run && self.shard_id != CATALOG_SHARD => {
-                Ok(evaluated(reply::Kind::Call(self.calls.dry_run(request, transaction, place, &mut self.sql)?)))
+                Ok(evaluated(reply::Kind::Call(self.calls.dry_run(request, transaction, thread, &mut self.sql)?)))
             }
-            _ => self.admit_and_run(command, transaction, place),
+            _ => self.admit_and_run(command, transaction, thread),
         }
     }
 }
@@ -188,7 +188,7 @@ impl Evaluator for ShardEvaluator {
         &mut self,
         command: &Command,
         transaction: &mut Transaction<'_>,
-        place: Place,
+        thread: ThreadKind,
     ) -> Result<Evaluated, Stopped> {
         // After a restore, a request with an id gets here even if its keys are in different shards, since it may be a retry. A shard that
         // has been split has checked that already.
@@ -203,8 +203,8 @@ impl Evaluator for ShardEvaluator {
         // These commands bring the rights and the keys, so they cannot wait for them.
         let is_upkeep = self.shard_id == CATALOG_SHARD || matches!(command.kind, Some(Kind::RequireCatalog(_)));
         match is_upkeep && command.caller.is_none() {
-            true => self.run_unguarded(command, transaction, place),
-            false => self.run_guarded(command, transaction, place),
+            true => self.run_unguarded(command, transaction, thread),
+            false => self.run_guarded(command, transaction, thread),
         }
     }
 

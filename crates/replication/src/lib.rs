@@ -47,7 +47,7 @@ pub use node::{Incarnation, Node};
 pub use raft::convert::Malformed;
 pub use replication::{MakeEvaluator, Replication, ReplicationConfig, WantedReplica};
 pub use shard::evaluation::is_final;
-pub use shard::evaluator::{Evaluated, Evaluator, Place, Stopped};
+pub use shard::evaluator::{Evaluated, Evaluator, Stopped, ThreadKind};
 pub use shard::load::Load;
 pub use shard::mailbox::{CommandResult, Executed};
 pub use shard::{LeaderView, Shard, ShardReport, Submitted};

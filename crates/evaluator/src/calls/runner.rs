@@ -15,7 +15,7 @@ use cirrus_proto::v1::{
     CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, ProcedureDeclaration, Schedule,
 };
 use cirrus_proto::{Advice, Failure, Reason};
-use cirrus_replication::{Place, Stopped};
+use cirrus_replication::{Stopped, ThreadKind};
 use cirrus_sql::changed_databases;
 use tokio::time::Instant;
 
@@ -94,11 +94,11 @@ impl CallRunner {
         &mut self,
         request: &CallRequest,
         transaction: &mut Transaction<'_>,
-        place: Place,
+        thread: ThreadKind,
         sql: &mut SqlCommands,
     ) -> Result<(CallResponse, u64), Stopped> {
-        let chosen = self.chosen(request, transaction, place)?;
-        self.answer(request, &chosen, transaction, place, sql)
+        let chosen = self.chosen(request, transaction, thread)?;
+        self.answer(request, &chosen, transaction, thread, sql)
     }
 
     /// Like [`call`](Self::call), but the procedure must be declared read-only.
@@ -108,12 +108,12 @@ impl CallRunner {
         transaction: &mut Transaction<'_>,
         sql: &mut SqlCommands,
     ) -> Result<CallResponse, Stopped> {
-        let chosen = self.chosen(request, transaction, Place::Own)?;
+        let chosen = self.chosen(request, transaction, ThreadKind::Own)?;
         if !chosen.declaration().is_some_and(|declaration| declaration.read_only) {
             let problem = format!("{} is not declared read-only, and runs on the shard's leader", request.procedure);
             return Err(Failure::new(Reason::NotReadOnly, problem).with("field", "consistency").into());
         }
-        Ok(self.answer(request, &chosen, transaction, Place::Own, sql)?.0)
+        Ok(self.answer(request, &chosen, transaction, ThreadKind::Own, sql)?.0)
     }
 
     fn answer(
@@ -121,13 +121,13 @@ impl CallRunner {
         request: &CallRequest,
         chosen: &Chosen<'_>,
         transaction: &mut Transaction<'_>,
-        place: Place,
+        thread: ThreadKind,
         sql: &mut SqlCommands,
     ) -> Result<(CallResponse, u64), Stopped> {
         let trace = request.trace.then(Trace::begin);
         let before = transaction.savepoint();
         let version = chosen.found.runnable.source.version;
-        let response = match self.invoke(request, chosen, trace.as_ref(), transaction, place, sql) {
+        let response = match self.invoke(request, chosen, trace.as_ref(), transaction, thread, sql) {
             Ok(outcome) => call_response(version, outcome),
             Err(Stopped::Failed(failure)) if request.failure_in_response && is_of_procedure(&failure) => {
                 transaction.rollback_to(before);
@@ -158,9 +158,9 @@ impl CallRunner {
         sql: &mut SqlCommands,
     ) -> Result<(u64, Result<CallResponse, Failure>), Stopped> {
         let plain = call_at(schedule, tick, None);
-        let chosen = self.chosen(&plain, transaction, Place::Own)?;
+        let chosen = self.chosen(&plain, transaction, ThreadKind::Own)?;
         let request = call_at(schedule, tick, chosen.declaration());
-        let outcome = match self.answer(&request, &chosen, transaction, Place::Own, sql) {
+        let outcome = match self.answer(&request, &chosen, transaction, ThreadKind::Own, sql) {
             Ok((response, _)) => Ok(response),
             Err(Stopped::Failed(failure)) if failure.reason != Reason::NotReady => Err(failure),
             Err(stopped) => return Err(stopped),
@@ -173,13 +173,13 @@ impl CallRunner {
         &mut self,
         request: &CallRequest,
         transaction: &mut Transaction<'_>,
-        place: Place,
+        thread: ThreadKind,
         sql: &mut SqlCommands,
     ) -> Result<CallResponse, Stopped> {
-        let chosen = self.chosen(request, transaction, place)?;
+        let chosen = self.chosen(request, transaction, thread)?;
         let before = transaction.savepoint();
         let trace = Trace::begin();
-        let outcome = match self.invoke(request, &chosen, Some(&trace), transaction, place, sql) {
+        let outcome = match self.invoke(request, &chosen, Some(&trace), transaction, thread, sql) {
             Ok(outcome) => Ok(outcome),
             // Report the procedure's failure as the result of the dry run. But if the call was refused, the procedure never ran, so the dry
             // run itself fails.
@@ -214,13 +214,13 @@ impl CallRunner {
         &mut self,
         request: &'r CallRequest,
         transaction: &Transaction<'_>,
-        place: Place,
+        thread: ThreadKind,
     ) -> Result<Chosen<'r>, Stopped> {
         let procedure = ProcedureName::parse(&request.procedure)?;
         let index = transaction.head().catalog_index;
-        let wait = if place == Place::Own { CATALOG_WAIT } else { Duration::ZERO };
+        let wait = if thread == ThreadKind::Own { CATALOG_WAIT } else { Duration::ZERO };
         match self.catalog.runnable(&procedure, &request.key, index, wait) {
-            Err(failure) if failure.reason == Reason::NotReady && place == Place::Shared => {
+            Err(failure) if failure.reason == Reason::NotReady && thread == ThreadKind::Shared => {
                 self.quick.record(&request.procedure, None);
                 Err(Stopped::NeedsOwnThread)
             }
@@ -235,11 +235,12 @@ impl CallRunner {
         chosen: &Chosen<'_>,
         trace: Option<&Trace>,
         transaction: &mut Transaction<'_>,
-        place: Place,
+        thread: ThreadKind,
         sql: &mut SqlCommands,
     ) -> Result<CallOutcome, Stopped> {
         let runnable = &chosen.found.runnable;
-        if place == Place::Shared && !self.runtime.has_loaded(runnable.required.iter().chain([&runnable.source])) {
+        if thread == ThreadKind::Shared && !self.runtime.has_loaded(runnable.required.iter().chain([&runnable.source]))
+        {
             // This version is not loaded yet, so the call may be slow, even if calls to earlier versions were quick.
             self.quick.record(&request.procedure, None);
             return Err(Stopped::NeedsOwnThread);
@@ -270,7 +271,7 @@ impl CallRunner {
             typed_result: request.typed_result,
             trace,
             dry_run: request.dry_run,
-            patience: (place == Place::Shared).then_some(SHARED_TIME),
+            patience: (thread == ThreadKind::Shared).then_some(SHARED_TIME),
         };
         let began = Instant::now();
         let permit = self.governor.begin(chosen.found.called(function), began)?;
@@ -279,7 +280,7 @@ impl CallRunner {
         let (took, cpu) = (began.elapsed(), self.runtime.cpu_of_last_call());
         // On a shared thread, a read that needs the disk fails with INTERNAL.
         let needs_thread = |failure: &Failure| matches!(failure.reason, Reason::CallTimeout | Reason::Internal);
-        if place == Place::Shared && outcome.as_ref().is_err_and(needs_thread) {
+        if thread == ThreadKind::Shared && outcome.as_ref().is_err_and(needs_thread) {
             permit.give_up(cpu, began + took);
             self.quick.record(&request.procedure, None);
             return Err(Stopped::NeedsOwnThread);

@@ -8,7 +8,7 @@ use cirrus_engine::{Transaction, has_sql, schedules, sessions};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Effect, SecurityRecord, Table};
-use cirrus_replication::{Evaluated, Place, Stopped};
+use cirrus_replication::{Evaluated, Stopped, ThreadKind};
 
 use super::ShardEvaluator;
 use crate::catalog::CATALOG_WAIT;
@@ -20,24 +20,24 @@ impl ShardEvaluator {
         &mut self,
         command: &Command,
         transaction: &mut Transaction<'_>,
-        place: Place,
+        thread: ThreadKind,
     ) -> Result<Evaluated, Stopped> {
-        let wait = if place == Place::Own { CATALOG_WAIT } else { Duration::ZERO };
+        let wait = if thread == ThreadKind::Own { CATALOG_WAIT } else { Duration::ZERO };
         let policy = match self.rights.for_command(transaction.head(), wait) {
-            Err(failure) if failure.reason == Reason::NotReady && place == Place::Shared => {
+            Err(failure) if failure.reason == Reason::NotReady && thread == ThreadKind::Shared => {
                 return Err(Stopped::NeedsOwnThread);
             }
             other => other?,
         };
-        let Some(caller) = &command.caller else { return self.run_unguarded(command, transaction, place) };
+        let Some(caller) = &command.caller else { return self.run_unguarded(command, transaction, thread) };
         self.rights.check_quietly(&policy, caller, |check| needs::of_command(command, check))?;
         let (claim, before) = (Claim::of_command(command), transaction.savepoint());
         let evaluated = if runs_code(command) {
             let shares = self.shares.clone();
             shares.check_debt(claim)?;
-            shares.measure(claim, || self.run_unguarded(command, transaction, place))?
+            shares.measure(claim, || self.run_unguarded(command, transaction, thread))?
         } else {
-            self.run_unguarded(command, transaction, place)?
+            self.run_unguarded(command, transaction, thread)?
         };
         if policy.has_byte_quotas() {
             self.stored.count(self.shard_id, &policy, transaction, before)?;

@@ -5,7 +5,7 @@ use cirrus_engine::schedules::{self, Next, Tick};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::{RunSchedule, ScheduleTurn, reply};
 use cirrus_proto::v1::{Schedule, ScheduleRun};
-use cirrus_replication::{Evaluated, Place, Stopped};
+use cirrus_replication::{Evaluated, Stopped, ThreadKind};
 
 use super::{ShardEvaluator, evaluated};
 use crate::catalog::CATALOG_WAIT;
@@ -20,9 +20,9 @@ impl ShardEvaluator {
         &mut self,
         request: &RunSchedule,
         transaction: &mut Transaction<'_>,
-        place: Place,
+        thread: ThreadKind,
     ) -> Result<Evaluated, Stopped> {
-        if place == Place::Shared {
+        if thread == ThreadKind::Shared {
             return Err(Stopped::NeedsOwnThread);
         }
         transaction.require_catalog(request.catalog_index);

@@ -30,8 +30,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::health::clock::ShardClock;
-use crate::shard::evaluator::{Evaluator, Place, Stopped};
-use crate::shard::mailbox::{CommandResult, Envelope, Places};
+use crate::shard::evaluator::{Evaluator, Stopped, ThreadKind};
+use crate::shard::mailbox::{CommandResult, Envelope, QueueDepth};
 use crate::state_view::{MemoryView, StateView};
 
 /// Maximum number of commands in one proposal.
@@ -92,109 +92,109 @@ pub(crate) struct PendingReply {
 }
 
 /// The part of the executor's data that evaluating a batch requires. It moves to the evaluating thread and back.
-pub(crate) struct Turn {
+pub(crate) struct BatchInput {
     pub(crate) leading: Leadership,
     pub(crate) waiting: VecDeque<Envelope>,
 }
 
 /// Creates a shard's evaluator.
-pub(crate) type Make<E> = Arc<dyn Fn() -> E + Send + Sync>;
+pub(crate) type EvaluatorFactory = Arc<dyn Fn() -> Box<dyn Evaluator> + Send + Sync>;
 
 /// The error that is returned if evaluation cannot continue.
-pub(crate) struct Lost {
+pub(crate) struct EvaluationError {
     pub(crate) failure: Failure,
     /// The commands that are still waiting. Empty if they were lost as well.
     pub(crate) waiting: VecDeque<Envelope>,
 }
 
 /// Evaluates a shard's batches, one at a time.
-pub(crate) struct Evaluation<E> {
+pub(crate) struct Evaluation {
     shard_id: u32,
-    /// The evaluator and its data. `None` while the shard's thread uses them, and also after an error has destroyed them ([`Lost`]).
-    here: Option<Box<Bench<E>>>,
+    /// `None` while the shard's thread uses it, and also after an error has destroyed it ([`EvaluationError`]).
+    batcher: Option<Box<Batcher>>,
     /// The shard's own thread. It is started for the first batch that may run long, and ends when this sender is dropped.
-    thread: Option<mpsc::Sender<Errand<E>>>,
+    own_thread: Option<mpsc::Sender<Job>>,
 }
 
-/// The evaluator, with everything it needs except the batch.
-struct Bench<E> {
+/// Fills batches. It has the evaluator, and everything else that this needs except the commands.
+struct Batcher {
     shard_id: u32,
-    make: Make<E>,
+    make: EvaluatorFactory,
     /// Created when it is first needed, and again after a panic.
-    evaluator: Option<E>,
+    evaluator: Option<Box<dyn Evaluator>>,
     state: Arc<ShardState>,
     clock: Arc<ShardClock>,
     limits: CurrentLimits,
-    places: Places,
+    depth: QueueDepth,
     /// Whether the last batch ended at a command that needs the shard's thread.
-    has_put_off: bool,
+    has_deferred: bool,
 }
 
 /// A batch to evaluate on the shard's thread.
-struct Errand<E> {
-    bench: Box<Bench<E>>,
-    turn: Turn,
-    done: oneshot::Sender<(Box<Bench<E>>, Turn, Batch)>,
+struct Job {
+    batcher: Box<Batcher>,
+    input: BatchInput,
+    done: oneshot::Sender<(Box<Batcher>, BatchInput, Batch)>,
 }
 
-impl<E: Evaluator> Evaluation<E> {
+impl Evaluation {
     pub(crate) fn new(
         shard_id: u32,
-        make: Make<E>,
+        make: EvaluatorFactory,
         state: Arc<ShardState>,
         clock: Arc<ShardClock>,
         limits: CurrentLimits,
-        places: Places,
+        depth: QueueDepth,
     ) -> Self {
-        let bench = Bench { shard_id, make, evaluator: None, state, clock, limits, places, has_put_off: false };
-        Evaluation { shard_id, here: Some(Box::new(bench)), thread: None }
+        let batcher = Batcher { shard_id, make, evaluator: None, state, clock, limits, depth, has_deferred: false };
+        Evaluation { shard_id, batcher: Some(Box::new(batcher)), own_thread: None }
     }
 
     /// Evaluates waiting commands for the next proposal, in order. Adds their effects to the overlay, where later commands see them.
     ///
     /// # Errors
     /// If the shard's evaluator cannot be created, or if its thread cannot be started or panics.
-    pub(crate) async fn evaluate(&mut self, mut turn: Turn) -> Result<(Turn, Batch), Lost> {
-        let panicked = |shard_id| Lost {
+    pub(crate) async fn next_batch(&mut self, mut input: BatchInput) -> Result<(BatchInput, Batch), EvaluationError> {
+        let panicked = |shard_id| EvaluationError {
             failure: Failure::internal(format!("the thread that evaluates for shard {shard_id} panicked")),
             waiting: VecDeque::new(),
         };
-        let Some(mut bench) = self.here.take() else { return Err(panicked(self.shard_id)) };
-        match bench.needs_thread(&turn.waiting) {
+        let Some(mut batcher) = self.batcher.take() else { return Err(panicked(self.shard_id)) };
+        match batcher.needs_thread(&input.waiting) {
             // A simulation has no other threads, so it runs everything here.
             Ok(needs_thread) if !needs_thread || threads::are_simulated() => {
-                let place = if needs_thread { Place::Own } else { Place::Shared };
-                let batch = bench.batch(&mut turn, place);
+                let thread = if needs_thread { ThreadKind::Own } else { ThreadKind::Shared };
+                let batch = batcher.fill_batch(&mut input, thread);
                 // Another leader may take over while commands are evaluated.
                 threads::simulated_delay().await;
-                self.here = Some(bench);
-                return Ok((turn, batch));
+                self.batcher = Some(batcher);
+                return Ok((input, batch));
             }
             Ok(_) => {}
-            Err(failure) => return Err(Lost { failure, waiting: turn.waiting }),
+            Err(failure) => return Err(EvaluationError { failure, waiting: input.waiting }),
         }
-        let thread = match &self.thread {
-            Some(thread) => thread,
+        let jobs = match &self.own_thread {
+            Some(jobs) => jobs,
             None => match start_thread(self.shard_id) {
-                Ok(thread) => self.thread.insert(thread),
-                Err(failure) => return Err(Lost { failure, waiting: turn.waiting }),
+                Ok(jobs) => self.own_thread.insert(jobs),
+                Err(failure) => return Err(EvaluationError { failure, waiting: input.waiting }),
             },
         };
         let (done, evaluated) = oneshot::channel();
-        thread.send(Errand { bench, turn, done }).map_err(|_| panicked(self.shard_id))?;
-        let (bench, turn, batch) = evaluated.await.map_err(|_| panicked(self.shard_id))?;
-        self.here = Some(bench);
-        Ok((turn, batch))
+        jobs.send(Job { batcher, input, done }).map_err(|_| panicked(self.shard_id))?;
+        let (batcher, input, batch) = evaluated.await.map_err(|_| panicked(self.shard_id))?;
+        self.batcher = Some(batcher);
+        Ok((input, batch))
     }
 }
 
-fn start_thread<E: Evaluator>(shard_id: u32) -> Result<mpsc::Sender<Errand<E>>, Failure> {
-    let (sender, errands) = mpsc::channel::<Errand<E>>();
+fn start_thread(shard_id: u32) -> Result<mpsc::Sender<Job>, Failure> {
+    let (sender, jobs) = mpsc::channel::<Job>();
     let serve = move || {
-        for Errand { mut bench, mut turn, done } in errands {
-            let batch = bench.batch(&mut turn, Place::Own);
+        for Job { mut batcher, mut input, done } in jobs {
+            let batch = batcher.fill_batch(&mut input, ThreadKind::Own);
             // If this fails, the executor was stopped. Dropping the batch then closes its reply channels, so its clients get an error.
-            let _ = done.send((bench, turn, batch));
+            let _ = done.send((batcher, input, batch));
         }
     };
     threads::spawn(format!("shard-{shard_id}"), serve)
@@ -203,7 +203,7 @@ fn start_thread<E: Evaluator>(shard_id: u32) -> Result<mpsc::Sender<Errand<E>>, 
 }
 
 /// Runs `what`. If it panics, returns the panic's message.
-fn caught<T>(what: impl FnOnce() -> T) -> Result<T, String> {
+fn catch_panic<T>(what: impl FnOnce() -> T) -> Result<T, String> {
     // A panic may leave the transaction and the evaluator half changed. That is safe, since both are dropped afterwards.
     catch_unwind(AssertUnwindSafe(what)).map_err(|payload| {
         let text = payload.downcast_ref::<String>().map(String::as_str);
@@ -211,15 +211,15 @@ fn caught<T>(what: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
-impl<E: Evaluator> Bench<E> {
+impl Batcher {
     /// Whether any of the next batch's commands needs the shard's thread. Creates the evaluator if there is none.
     fn needs_thread(&mut self, waiting: &VecDeque<Envelope>) -> Result<bool, Failure> {
-        let asked = caught(|| {
+        let answer = catch_panic(|| {
             let evaluator = self.evaluator.get_or_insert_with(|| (self.make)());
-            std::mem::take(&mut self.has_put_off)
+            std::mem::take(&mut self.has_deferred)
                 || waiting.iter().take(BATCH_COMMANDS_MAX).any(|envelope| evaluator.may_run_long(&envelope.command))
         });
-        asked.map_err(|panic| {
+        answer.map_err(|panic| {
             Failure::internal(format!("the evaluator of shard {} does not start: {panic}", self.shard_id))
         })
     }
@@ -229,14 +229,14 @@ impl<E: Evaluator> Bench<E> {
         metrics::counter!("cirrus_evaluator_panics_total", "shard" => self.shard_id.to_string()).increment(1);
         tracing::error!(shard = self.shard_id, panic, "a command panicked; the next ones get a new evaluator");
         let evaluator = self.evaluator.take();
-        if let Err(panic) = caught(move || drop(evaluator)) {
+        if let Err(panic) = catch_panic(move || drop(evaluator)) {
             tracing::error!(shard = self.shard_id, panic, "dropping the evaluator panicked as well");
         }
     }
 
-    fn batch(&mut self, turn: &mut Turn, place: Place) -> Batch {
+    fn fill_batch(&mut self, input: &mut BatchInput, thread: ThreadKind) -> Batch {
         let started = Instant::now();
-        let Turn { leading, waiting } = turn;
+        let BatchInput { leading, waiting } = input;
         let mut batch = Batch::new();
         leading.head.advance_to(self.clock.now());
         let required = |head: &ShardHead| (head.catalog_index, head.security_index);
@@ -245,12 +245,12 @@ impl<E: Evaluator> Bench<E> {
         {
             // All replies of a batch wait until the whole batch is applied. End the batch after some time, so that slow commands do not
             // delay the replies to earlier ones.
-            let target = if place == Place::Shared { SHARED_TIME_TARGET } else { OWN_TIME_TARGET };
+            let target = if thread == ThreadKind::Shared { SHARED_TIME_TARGET } else { OWN_TIME_TARGET };
             if started.elapsed() > target {
                 break;
             }
             let Some(envelope) = waiting.pop_front() else { break };
-            self.places.release(1);
+            self.depth.release(1);
             if !envelope.claim() {
                 // The client gave up while the command waited, and has already received an error.
                 continue;
@@ -264,7 +264,7 @@ impl<E: Evaluator> Bench<E> {
                 envelope.answer(Err(Failure::new(Reason::DeadlineExceeded, text)));
                 continue;
             }
-            let evaluated = match caught(|| self.command(leading, &envelope, &mut batch, place)) {
+            let evaluated = match catch_panic(|| self.add_to_batch(leading, &envelope, &mut batch, thread)) {
                 Ok(evaluated) => evaluated,
                 Err(panic) => {
                     self.discard_evaluator(&panic);
@@ -275,10 +275,10 @@ impl<E: Evaluator> Bench<E> {
             };
             let result = match evaluated {
                 Ok(reply) => Ok(reply),
-                Err(Stopped::NeedsOwnThread) if place == Place::Shared || leading.has_old_keys(&self.state) => {
-                    envelope.put_off();
-                    self.has_put_off = true;
-                    self.places.take_back();
+                Err(Stopped::NeedsOwnThread) if thread == ThreadKind::Shared || leading.has_old_keys(&self.state) => {
+                    envelope.unclaim();
+                    self.has_deferred = true;
+                    self.depth.requeue();
                     waiting.push_front(envelope);
                     break;
                 }
@@ -305,17 +305,18 @@ impl<E: Evaluator> Bench<E> {
         batch
     }
 
-    fn command(
+    /// Evaluates one command, and adds its effects to the batch and the overlay.
+    fn add_to_batch(
         &mut self,
         leading: &mut Leadership,
         envelope: &Envelope,
         batch: &mut Batch,
-        place: Place,
+        thread: ThreadKind,
     ) -> Result<Reply, Stopped> {
         let _evaluating = envelope.span.enter();
         tracing::debug!("evaluate");
         let (memory, state) = (MemoryView::new(&self.state), StateView(&self.state));
-        let base: &dyn View = if place == Place::Shared { &memory } else { &state };
+        let base: &dyn View = if thread == ThreadKind::Shared { &memory } else { &state };
         let view = leading.overlay.over(base);
         let limits = self.limits.get();
         let mut transaction = Transaction::new(&view, leading.head, &limits);
@@ -323,15 +324,19 @@ impl<E: Evaluator> Bench<E> {
             return Err(Failure::internal("a batch began without an evaluator").into());
         };
         let checked = split::check_slots(&envelope.command, &mut transaction).map_err(Stopped::from);
-        let evaluated = checked.and_then(|()| evaluator.evaluate(&envelope.command, &mut transaction, place));
+        let evaluated = checked.and_then(|()| evaluator.evaluate(&envelope.command, &mut transaction, thread));
         if memory.needs_disk() || leading.has_old_keys(&self.state) {
             return Err(Stopped::NeedsOwnThread);
         }
         batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
         let evaluated = evaluated?;
         let (effects, head) = transaction.finish();
-        let sealed =
-            self.state.keys().encrypts().then(|| seal(evaluator, leading, &envelope.command, &effects)).transpose()?;
+        let sealed = self
+            .state
+            .keys()
+            .encrypts()
+            .then(|| seal(&**evaluator, leading, &envelope.command, &effects))
+            .transpose()?;
         if head.own_slots != leading.head.own_slots {
             if let Some(Kind::SplitShard(request)) = &envelope.command.kind {
                 batch.new_shard_head = Some(split::new_head(request, head)?.effect());
@@ -359,7 +364,7 @@ impl<E: Evaluator> Bench<E> {
 
 /// Returns a command's effects with users' data sealed.
 fn seal(
-    evaluator: &impl Evaluator,
+    evaluator: &dyn Evaluator,
     leading: &Leadership,
     command: &Command,
     effects: &[pb::Effect],

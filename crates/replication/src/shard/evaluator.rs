@@ -14,7 +14,7 @@ pub trait Evaluator: Send + 'static {
         &mut self,
         command: &Command,
         transaction: &mut Transaction<'_>,
-        place: Place,
+        thread: ThreadKind,
     ) -> Result<Evaluated, Stopped>;
 
     /// Whether the command may keep the processor busy for a long time, as users' code can, and therefore needs the shard's own thread.
@@ -26,28 +26,9 @@ pub trait Evaluator: Send + 'static {
     }
 }
 
-impl Evaluator for Box<dyn Evaluator> {
-    fn evaluate(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        place: Place,
-    ) -> Result<Evaluated, Stopped> {
-        (**self).evaluate(command, transaction, place)
-    }
-
-    fn may_run_long(&self, command: &Command) -> bool {
-        (**self).may_run_long(command)
-    }
-
-    fn sealed_for<'a>(&self, command: &'a Command, effect: &'a Effect) -> Option<Cow<'a, [u8]>> {
-        (**self).sealed_for(command, effect)
-    }
-}
-
 /// The thread on which a command is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum ThreadKind {
     /// A runtime thread. A command that takes longer than a few milliseconds there must return [`Stopped::NeedsOwnThread`]. Reads that
     /// would need the disk fail with INTERNAL, and the command is evaluated again.
     Shared,
@@ -60,7 +41,7 @@ pub enum Place {
 pub enum Stopped {
     /// The command failed.
     Failed(Failure),
-    /// The command would block a [`Place::Shared`] thread, because it runs long or must wait: evaluate it again on the shard's own thread.
+    /// The command would block a [`ThreadKind::Shared`] thread, because it runs long or must wait: evaluate it again on the shard's own thread.
     NeedsOwnThread,
 }
 

@@ -35,8 +35,7 @@ use crate::health::clock::ShardClock;
 use crate::raft::splits::Splits;
 use crate::raft::state_machine::read_fence;
 use crate::raft::types::{ApplyOutcome, Completion, Group, ProposalBytes, WriteResult};
-use crate::shard::evaluation::{Batch, Evaluation, Leadership, Lost, PendingReply, Turn};
-use crate::shard::evaluator::Evaluator;
+use crate::shard::evaluation::{Batch, BatchInput, Evaluation, EvaluationError, Leadership, PendingReply};
 use crate::shard::load::Load;
 use crate::shard::mailbox::{Envelope, Executed, Inbox, Mailbox, Message, Settlement};
 use crate::shard::sleep::Sleep;
@@ -46,7 +45,7 @@ use crate::state_view::StateView;
 pub(crate) const IN_FLIGHT_MAX: usize = 2;
 
 /// Evaluates and proposes the commands of one shard.
-pub(crate) struct Executor<E> {
+pub(crate) struct Executor {
     pub(crate) shard_id: u32,
     pub(crate) group: Group,
     pub(crate) sleep: Arc<Sleep>,
@@ -54,23 +53,23 @@ pub(crate) struct Executor<E> {
     pub(crate) load: Arc<Load>,
     pub(crate) state: Arc<ShardState>,
     pub(crate) clock: Arc<ShardClock>,
-    pub(crate) evaluation: Evaluation<E>,
+    pub(crate) evaluation: Evaluation,
     pub(crate) mailbox: Mailbox,
     pub(crate) inbox: Inbox,
-    pub(crate) meters: Meters,
+    pub(crate) metrics: ExecutorMetrics,
 }
 
 /// The metrics of an executor.
-pub(crate) struct Meters {
+pub(crate) struct ExecutorMetrics {
     pub(crate) batch_commands: metrics::Histogram,
     pub(crate) evaluate_seconds: metrics::Histogram,
     pub(crate) commit_seconds: metrics::Histogram,
 }
 
-impl Meters {
+impl ExecutorMetrics {
     pub(crate) fn new(shard_id: u32) -> Self {
         let shard = shard_id.to_string();
-        Meters {
+        ExecutorMetrics {
             batch_commands: metrics::histogram!("cirrus_batch_commands", "shard" => shard.clone()),
             evaluate_seconds: metrics::histogram!("cirrus_evaluate_seconds", "shard" => shard.clone()),
             commit_seconds: metrics::histogram!("cirrus_commit_seconds", "shard" => shard),
@@ -78,8 +77,8 @@ impl Meters {
     }
 }
 
-impl<E: Evaluator> Executor<E> {
-    /// Runs until it is stopped, or until evaluation cannot continue ([`Lost`]). In the latter case, the group must be restarted.
+impl Executor {
+    /// Runs until it is stopped, or until evaluation cannot continue ([`EvaluationError`]). In the latter case, the group must be restarted.
     pub(crate) async fn run(mut self) {
         let mut waiting: VecDeque<Envelope> = VecDeque::new();
         let mut leadership: Option<Leadership> = None;
@@ -104,16 +103,16 @@ impl<E: Evaluator> Executor<E> {
                     }
                     Message::Stop => {
                         let failure = Failure::new(Reason::ShuttingDown, "the node is stopping");
-                        return self.turn_away(&mut waiting, &failure);
+                        return self.reject_all(&mut waiting, &failure);
                     }
                 }
                 next = self.inbox.poll();
             }
             match leadership.take() {
-                None => self.turn_away(&mut waiting, &not_leader(self.shard_id)),
+                None => self.reject_all(&mut waiting, &not_leader(self.shard_id)),
                 Some(leading) => match self.propose_waiting(leading, waiting).await {
                     Ok(proposed) => (leadership, waiting) = proposed,
-                    Err(lost) => return self.give_up(lost),
+                    Err(error) => return self.abort(error),
                 },
             }
         }
@@ -159,7 +158,7 @@ impl<E: Evaluator> Executor<E> {
         if leading.broken && leading.in_flight == 0 { self.begin(leading.term) } else { Some(leading) }
     }
 
-    fn turn_away(&self, waiting: &mut VecDeque<Envelope>, failure: &Failure) {
+    fn reject_all(&self, waiting: &mut VecDeque<Envelope>, failure: &Failure) {
         self.inbox.release(waiting.len());
         for envelope in waiting.drain(..) {
             envelope.answer(Err(failure.clone()));
@@ -167,7 +166,7 @@ impl<E: Evaluator> Executor<E> {
     }
 
     /// Fails all waiting commands. They had no effect, so another leader, or this one after its restart, can run them.
-    fn give_up(&mut self, Lost { failure, mut waiting }: Lost) {
+    fn abort(&mut self, EvaluationError { failure, mut waiting }: EvaluationError) {
         tracing::error!(shard = self.shard_id, %failure, "cannot lead any more");
         self.inbox.close();
         while let Some(message) = self.inbox.poll() {
@@ -175,7 +174,7 @@ impl<E: Evaluator> Executor<E> {
                 waiting.push_back(*envelope);
             }
         }
-        self.turn_away(&mut waiting, &not_leader(self.shard_id));
+        self.reject_all(&mut waiting, &not_leader(self.shard_id));
     }
 
     /// Proposes waiting commands, up to the maximum number of proposals in flight.
@@ -183,7 +182,7 @@ impl<E: Evaluator> Executor<E> {
         &mut self,
         mut leading: Leadership,
         mut waiting: VecDeque<Envelope>,
-    ) -> Result<(Option<Leadership>, VecDeque<Envelope>), Lost> {
+    ) -> Result<(Option<Leadership>, VecDeque<Envelope>), EvaluationError> {
         while !leading.broken
             && leading.in_flight < IN_FLIGHT_MAX
             && let Some(first) = waiting.front().map(|first| first.command.clone())
@@ -194,14 +193,14 @@ impl<E: Evaluator> Executor<E> {
                 }
                 leading.key_ring = self.state.keys().ring().ok().flatten();
             }
-            let turn = Turn { leading, waiting };
-            let (turn, batch) = self.evaluation.evaluate(turn).await?;
-            Turn { leading, waiting } = turn;
+            let input = BatchInput { leading, waiting };
+            let (input, batch) = self.evaluation.next_batch(input).await?;
+            BatchInput { leading, waiting } = input;
             if batch.replies.is_empty() {
                 continue;
             }
-            self.meters.batch_commands.record(batch.replies.len() as f64);
-            self.meters.evaluate_seconds.record(batch.evaluated_in.as_secs_f64());
+            self.metrics.batch_commands.record(batch.replies.len() as f64);
+            self.metrics.evaluate_seconds.record(batch.evaluated_in.as_secs_f64());
             self.load.record(&first, batch.evaluated_in);
             self.sleep.wake().await;
             self.propose(&mut leading, batch).await;
@@ -237,7 +236,7 @@ impl<E: Evaluator> Executor<E> {
     /// Returns the callback that runs once the proposal has ended. It sends the batch's replies, and then notifies the executor.
     fn completion(&self, term: u64, sequence: u64, replies: Vec<PendingReply>) -> Completion<WriteResult> {
         let (mailbox, shard_id) = (self.mailbox.clone(), self.shard_id);
-        let (commit_seconds, proposed) = (self.meters.commit_seconds.clone(), Instant::now());
+        let (commit_seconds, proposed) = (self.metrics.commit_seconds.clone(), Instant::now());
         Completion::new(move |result| {
             let (outcome, index) = ending(&result);
             commit_seconds.record(proposed.elapsed().as_secs_f64());

@@ -40,7 +40,7 @@ impl Envelope {
     }
 
     /// Releases the claim, because the command will be evaluated later. Until then, its client may give up.
-    pub(crate) fn put_off(&self) {
+    pub(crate) fn unclaim(&self) {
         self.claimed.store(false, Ordering::Release);
     }
 
@@ -154,25 +154,25 @@ impl Inbox {
 
     /// Makes room for new commands after this many were taken from the mailbox.
     pub(crate) fn release(&self, commands: usize) {
-        self.places().release(commands);
+        self.depth().release(commands);
     }
 
-    pub(crate) fn places(&self) -> Places {
-        Places(self.waiting.clone())
+    pub(crate) fn depth(&self) -> QueueDepth {
+        QueueDepth(self.waiting.clone())
     }
 }
 
 /// Counts the commands that wait in a mailbox.
 #[derive(Clone)]
-pub(crate) struct Places(Arc<AtomicUsize>);
+pub(crate) struct QueueDepth(Arc<AtomicUsize>);
 
-impl Places {
+impl QueueDepth {
     pub(crate) fn release(&self, commands: usize) {
         self.0.fetch_sub(commands, Ordering::Relaxed);
     }
 
     /// Counts a command that returns to the mailbox, even if other commands have filled the mailbox in the meantime.
-    pub(crate) fn take_back(&self) {
+    pub(crate) fn requeue(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }

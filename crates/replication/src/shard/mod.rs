@@ -45,9 +45,9 @@ use crate::raft::positions::Positions;
 use crate::raft::splits::Splits;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::Group;
-use crate::shard::evaluation::{Evaluation, Make};
+use crate::shard::evaluation::{Evaluation, EvaluatorFactory};
 use crate::shard::evaluator::Evaluator;
-use crate::shard::executor::{Executor, Meters};
+use crate::shard::executor::{Executor, ExecutorMetrics};
 use crate::shard::leader_contact::announce;
 use crate::shard::load::Load;
 use crate::shard::mailbox::{CommandResult, Envelope, Mailbox, Message};
@@ -143,7 +143,7 @@ impl Shard {
         shard_id: u32,
         state: Arc<ShardState>,
         snapshots: PathBuf,
-        make_evaluator: Make<Box<dyn Evaluator>>,
+        make_evaluator: EvaluatorFactory,
         lease: Arc<Lease>,
         splits: Arc<Splits>,
     ) -> Result<Arc<Shard>, Failure> {
@@ -192,11 +192,11 @@ impl Shard {
                 state.clone(),
                 clock.clone(),
                 context.limits.clone(),
-                inbox.places(),
+                inbox.depth(),
             ),
             mailbox: mailbox.clone(),
             inbox,
-            meters: Meters::new(shard_id),
+            metrics: ExecutorMetrics::new(shard_id),
         };
         let (known_sender, known) = watch::channel(LeaderView::default());
         let links = context.links.clone();

@@ -43,7 +43,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{MakeEvaluator, Replication, ReplicationConfig, WantedReplica};
 use crate::node::Node;
 use crate::shard::Shard;
-use crate::shard::evaluator::{Evaluated, Evaluator, Place, Stopped};
+use crate::shard::evaluator::{Evaluated, Evaluator, Stopped, ThreadKind};
 use crate::shard::mailbox::Executed;
 use crate::timing::Timing;
 use crate::transport::wire::{LINK_FIRST_BYTE, MESSAGE_BYTES_MAX};
@@ -165,11 +165,11 @@ impl Evaluator for TestEvaluator {
         &mut self,
         command: &Command,
         transaction: &mut Transaction<'_>,
-        place: Place,
+        thread: ThreadKind,
     ) -> Result<Evaluated, Stopped> {
         if let Some(Kind::Put(request)) = &command.kind
             && request.key == SLOW
-            && place == Place::Shared
+            && thread == ThreadKind::Shared
         {
             transaction.put(HALF_WRITTEN.into(), "x".into(), 0, 0)?;
             return Err(Stopped::NeedsOwnThread);
@@ -179,7 +179,7 @@ impl Evaluator for TestEvaluator {
             && [PANICS, PANICS_APART].iter().any(|key| request.key == key)
         {
             transaction.put(HALF_WRITTEN.into(), "x".into(), 0, 0)?;
-            assert_eq!(place == Place::Shared, request.key == PANICS);
+            assert_eq!(thread == ThreadKind::Shared, request.key == PANICS);
             panic!("as the test wants: a command");
         }
         if let Some(Kind::Put(request)) = &command.kind
