@@ -103,7 +103,7 @@ impl ClusterNode {
                 timing: config.timing.clone(),
                 limits: limits.clone(),
                 storage: config.storage.clone(),
-                keys,
+                cipher: keys.cipher(),
                 machine: config.machine.clone(),
                 disk_usage: disk_usage_of(disk.clone(), config.data_dir.clone()),
             },

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_proto::cipher::{Cipher, Sealer, is_sealed, no_cipher};
 use cirrus_proto::internal::v1::effect::Change;
 use cirrus_proto::internal::v1::{Effect, StoredEncryption, Table};
 use cirrus_proto::{Failure, Reason};
 use parking_lot::{Mutex, RwLock};
 
-use crate::{KeyRing, is_sealed};
+use crate::KeyRing;
 
 /// A handle; cheap to clone. The default belongs to a node that does not encrypt.
 #[derive(Clone, Default)]
@@ -32,6 +33,11 @@ impl Keys {
     /// Whether the node encrypts.
     pub fn encrypts(&self) -> bool {
         self.0.is_some()
+    }
+
+    /// Returns the keys as storage and replication see them; `None` if the node does not encrypt.
+    pub fn cipher(&self) -> Option<Arc<dyn Cipher>> {
+        self.encrypts().then(|| Arc::new(self.clone()) as _)
     }
 
     /// Takes a key ring from the node's disk or from another node.
@@ -84,11 +90,7 @@ impl Keys {
     /// # Errors
     /// Those of [`Keys::ring`] and [`KeyRing::open`]; CHANGE_REFUSED if the node does not encrypt.
     pub fn open(&self, table: Table, key: &[u8], sealed: &[u8]) -> Result<Option<Bytes>, Failure> {
-        let no_keys = || {
-            let text = "the data is encrypted, and this node has no key ring: see docs/security.md";
-            Failure::new(Reason::ChangeRefused, text)
-        };
-        self.ring()?.ok_or_else(no_keys)?.open(table, key, sealed)
+        self.ring()?.ok_or_else(no_cipher)?.open(table, key, sealed)
     }
 
     /// Returns an effect with its plain value. If its key was destroyed, the effect deletes the value instead.
@@ -103,5 +105,21 @@ impl Keys {
             }
             _ => Ok(Cow::Borrowed(effect)),
         }
+    }
+}
+
+impl Cipher for Keys {
+    fn open(&self, table: Table, key: &[u8], sealed: &[u8]) -> Result<Option<Bytes>, Failure> {
+        Keys::open(self, table, key, sealed)
+    }
+
+    fn sealer(&self) -> Option<Arc<dyn Sealer>> {
+        Some(self.0.as_ref()?.in_force.read().clone()?)
+    }
+}
+
+impl Sealer for KeyRing {
+    fn seal(&self, user: &[u8], table: Table, key: &[u8], plain: &[u8]) -> Result<Bytes, Failure> {
+        KeyRing::seal(self, user, table, key, plain)
     }
 }

@@ -13,6 +13,7 @@ mod key_ring;
 mod keys;
 mod sealing;
 
+pub use cirrus_proto::cipher::is_sealed;
 pub use key_ring::KeyRing;
 pub use keys::Keys;
-pub use sealing::{SecretKey, is_sealed, plain_bytes, unwrap, wrap};
+pub use sealing::{SecretKey, plain_bytes, unwrap, wrap};

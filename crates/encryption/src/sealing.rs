@@ -8,6 +8,7 @@
 //! covers the table and the key, so a value cannot be moved to another place.
 
 use bytes::Bytes;
+use cirrus_proto::cipher::{SEALED_MARK, is_sealed};
 use cirrus_proto::internal::v1::Table;
 use cirrus_proto::{Failure, Reason};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
@@ -18,16 +19,9 @@ use crate::KeyRing;
 /// A key of 256 bits.
 pub type SecretKey = [u8; 32];
 
-/// No protobuf message and no stored page begins with these bytes.
-const MARK: &[u8] = b"\xff\xffC";
-const HEADER_BYTES: usize = MARK.len() + 8 + 4;
+const HEADER_BYTES: usize = SEALED_MARK.len() + 8 + 4;
 const SALT_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
-
-/// Whether a stored value is sealed.
-pub fn is_sealed(stored: &[u8]) -> bool {
-    stored.starts_with(MARK)
-}
 
 /// Returns the size that a stored value has once it is opened.
 pub fn plain_bytes(stored: &[u8]) -> usize {
@@ -73,7 +67,7 @@ impl KeyRing {
     pub fn seal(&self, user: &[u8], table: Table, key: &[u8], plain: &[u8]) -> Result<Bytes, Failure> {
         let leaf = self.leaf(user);
         let secret = self.key(leaf).ok_or_else(|| Failure::internal("the key ring lacks a user's key"))?;
-        let header = [MARK, &leaf.to_be_bytes(), &self.generation(leaf).to_be_bytes()].concat();
+        let header = [SEALED_MARK, &leaf.to_be_bytes(), &self.generation(leaf).to_be_bytes()].concat();
         Ok(wrap(&secret, &header, &context(table, key), plain).into())
     }
 
@@ -83,7 +77,8 @@ impl KeyRing {
     /// NOT_READY if the value is newer than this key ring; INTERNAL if it is damaged, or was sealed with another key ring.
     pub fn open(&self, table: Table, key: &[u8], sealed: &[u8]) -> Result<Option<Bytes>, Failure> {
         let unreadable = || Failure::internal("a value was encrypted with another key ring, or is damaged");
-        let (leaf, rest) = sealed.strip_prefix(MARK).and_then(<[u8]>::split_first_chunk).ok_or_else(unreadable)?;
+        let (leaf, rest) =
+            sealed.strip_prefix(SEALED_MARK).and_then(<[u8]>::split_first_chunk).ok_or_else(unreadable)?;
         let (generation, rest) = rest.split_first_chunk().ok_or_else(unreadable)?;
         let leaf = u64::from_be_bytes(*leaf);
         match u32::from_be_bytes(*generation).cmp(&self.generation(leaf)) {

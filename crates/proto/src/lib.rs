@@ -13,6 +13,7 @@
 
 mod caller;
 pub mod change_json;
+pub mod cipher;
 mod codec;
 mod counted;
 pub mod failure;

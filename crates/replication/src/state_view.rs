@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_encryption::{Keys, is_sealed};
 use cirrus_engine::{View, ViewError, Visit};
+use cirrus_proto::cipher::{Cipher, is_sealed, no_cipher};
 use cirrus_proto::internal::v1::Table;
 use cirrus_storage::{InMemory, ShardState, StateSnapshot, StorageError};
 
@@ -17,28 +17,36 @@ fn view_error(error: StorageError) -> ViewError {
     ViewError(error.to_string())
 }
 
-fn opened(keys: &Keys, table: Table, key: &[u8], stored: Option<Bytes>) -> Result<Option<Bytes>, ViewError> {
+fn open(cipher: Option<&dyn Cipher>, table: Table, key: &[u8], sealed: &[u8]) -> Result<Option<Bytes>, ViewError> {
+    let opened = cipher.ok_or_else(no_cipher).and_then(|cipher| cipher.open(table, key, sealed));
+    opened.map_err(|failure| ViewError(failure.message))
+}
+
+fn opened(
+    cipher: Option<&dyn Cipher>,
+    table: Table,
+    key: &[u8],
+    stored: Option<Bytes>,
+) -> Result<Option<Bytes>, ViewError> {
     match stored {
-        Some(sealed) if is_sealed(&sealed) => {
-            keys.open(table, key, &sealed).map_err(|failure| ViewError(failure.message))
-        }
+        Some(sealed) if is_sealed(&sealed) => open(cipher, table, key, &sealed),
         plain => Ok(plain),
     }
 }
 
 /// Runs a scan, and passes its values on after opening them.
 fn scan_opened(
-    keys: &Keys,
+    cipher: Option<&dyn Cipher>,
     table: Table,
     visit: Visit<'_>,
     scan: impl FnOnce(Visit<'_>) -> Result<(), StorageError>,
 ) -> Result<(), ViewError> {
     let mut failed = None;
-    let scanned = scan(&mut |key, stored| match is_sealed(stored).then(|| keys.open(table, key, stored)) {
+    let scanned = scan(&mut |key, stored| match is_sealed(stored).then(|| open(cipher, table, key, stored)) {
         None => visit(key, stored),
         Some(Ok(plain)) => plain.map_or(ControlFlow::Continue(()), |plain| visit(key, &plain)),
-        Some(Err(failure)) => {
-            failed = Some(ViewError(failure.message));
+        Some(Err(error)) => {
+            failed = Some(error);
             ControlFlow::Break(())
         }
     });
@@ -47,7 +55,7 @@ fn scan_opened(
 
 impl View for StateView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        opened(self.0.keys(), table, key, self.0.get(table, key).map_err(view_error)?)
+        opened(self.0.cipher(), table, key, self.0.get(table, key).map_err(view_error)?)
     }
 
     fn scan(
@@ -57,7 +65,7 @@ impl View for StateView<'_> {
         end: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<(), ViewError> {
-        scan_opened(self.0.keys(), table, visit, |visit| self.0.scan(table, start, end, visit))
+        scan_opened(self.0.cipher(), table, visit, |visit| self.0.scan(table, start, end, visit))
     }
 
     fn scan_with_erased(
@@ -98,7 +106,7 @@ impl<'a> MemoryView<'a> {
 impl View for MemoryView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         match self.state.get_in_memory(table, key).map_err(view_error)? {
-            InMemory::Found(value) => opened(self.state.keys(), table, key, value),
+            InMemory::Found(value) => opened(self.state.cipher(), table, key, value),
             InMemory::Unknown => self.unknown(),
         }
     }
@@ -115,7 +123,7 @@ impl View for MemoryView<'_> {
 }
 
 /// A consistent snapshot. All reads see the same state.
-pub struct SnapshotView<'a>(pub StateSnapshot<'a>, pub &'a Keys);
+pub struct SnapshotView<'a>(pub StateSnapshot<'a>, pub Option<&'a dyn Cipher>);
 
 impl View for SnapshotView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {

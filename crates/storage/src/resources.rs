@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use cirrus_encryption::Keys;
 use cirrus_machine::{Disk, SystemDisk};
+use cirrus_proto::cipher::Cipher;
 use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, Env, InfoLogger, LogLevel, Options, WriteBufferManager};
 
 use crate::StorageError;
@@ -61,7 +61,7 @@ pub struct SharedResources {
     disk: Arc<dyn Disk>,
     /// `None` on a simulated disk, which RocksDB cannot use.
     rocksdb: Option<RocksDbResources>,
-    pub(crate) keys: Keys,
+    pub(crate) cipher: Option<Arc<dyn Cipher>>,
 }
 
 /// The resources that all RocksDB instances share.
@@ -88,13 +88,13 @@ impl SharedResources {
     pub fn on(disk: Arc<dyn Disk>, config: StorageConfig) -> Result<Self, StorageError> {
         crate::state::describe_metrics();
         let rocksdb = if disk.is_simulated() { None } else { Some(RocksDbResources::new(&config)?) };
-        Ok(Self { config, disk, rocksdb, keys: Keys::default() })
+        Ok(Self { config, disk, rocksdb, cipher: None })
     }
 
-    /// Sets the keys that readers need for the states' sealed values. Storage itself treats these like any other bytes.
+    /// Sets the cipher that readers need for the states' sealed values. Storage itself treats these like any other bytes.
     #[must_use]
-    pub fn with_keys(self, keys: Keys) -> Self {
-        Self { keys, ..self }
+    pub fn with_cipher(self, cipher: Option<Arc<dyn Cipher>>) -> Self {
+        Self { cipher, ..self }
     }
 
     /// Returns the configuration of these resources.

@@ -54,7 +54,7 @@ impl<T: Send + 'static> ReadPool<T> {
             let _place = place;
             let pinned = state.pin();
             let snapshot = pinned.snapshot().map_err(Failure::internal);
-            let outcome = snapshot.and_then(|snapshot| read(&mut tool, &SnapshotView(snapshot, state.keys())));
+            let outcome = snapshot.and_then(|snapshot| read(&mut tool, &SnapshotView(snapshot, state.cipher())));
             idle.lock().push(tool);
             outcome
         });

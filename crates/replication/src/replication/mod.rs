@@ -22,6 +22,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use cirrus_machine::{Machine, threads};
+use cirrus_proto::cipher::Cipher;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::LogOwner;
 use cirrus_proto::limits::CurrentLimits;
@@ -80,8 +81,8 @@ pub struct ReplicationConfig {
     pub limits: CurrentLimits,
     /// Sizes of caches and buffers, which all shards of the node share.
     pub storage: StorageConfig,
-    /// The keys for data at rest.
-    pub keys: cirrus_encryption::Keys,
+    /// Opens and seals data at rest; `None` if the node does not encrypt.
+    pub cipher: Option<Arc<dyn Cipher>>,
     /// The machine on which the node runs.
     pub machine: Machine,
     /// Reads the usage of the disk that holds `data_dir`.
@@ -142,7 +143,7 @@ impl Replication {
         let problem = |error| Failure::internal(format!("{}: {error}", config.data_dir.display()));
         let resources = SharedResources::on(config.machine.disk.clone(), config.storage.clone())
             .map_err(|error| problem(error.to_string()))?
-            .with_keys(config.keys.clone());
+            .with_cipher(config.cipher.clone());
         let log_dir = config.data_dir.join("log");
         let (log, owner, owner_record) = claim_log(&log_dir, &config)?;
         let restarted = owner.starts > 1;

@@ -17,9 +17,9 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use cirrus_encryption::{KeyRing, is_sealed};
 use cirrus_engine::{Overlay, ShardHead, Transaction, View, record_of, split};
 use cirrus_machine::threads;
+use cirrus_proto::cipher::{Cipher, Sealer, is_sealed};
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Reply};
@@ -60,13 +60,14 @@ pub(crate) struct Leadership {
     pub(crate) broken: bool,
     /// The key ring with which the effects in flight were sealed. The overlay has them unsealed, so it must be empty before another key
     /// ring is used: otherwise a command could read an erased user's value there, and store it under the new key.
-    pub(crate) key_ring: Option<Arc<KeyRing>>,
+    pub(crate) sealer: Option<Arc<dyn Sealer>>,
 }
 
 impl Leadership {
     /// Whether the node has another key ring by now.
     pub(crate) fn has_old_keys(&self, state: &ShardState) -> bool {
-        state.keys().ring().ok().flatten().map(|ring| Arc::as_ptr(&ring)) != self.key_ring.as_ref().map(Arc::as_ptr)
+        let address = |sealer: &Arc<dyn Sealer>| Arc::as_ptr(sealer).cast::<()>();
+        state.cipher().and_then(Cipher::sealer).as_ref().map(address) != self.sealer.as_ref().map(address)
     }
 }
 
@@ -331,12 +332,8 @@ impl Batcher {
         batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
         let evaluated = evaluated?;
         let (effects, head) = transaction.finish();
-        let sealed = self
-            .state
-            .keys()
-            .encrypts()
-            .then(|| seal(&**evaluator, leading, &envelope.command, &effects))
-            .transpose()?;
+        let sealed =
+            self.state.cipher().map(|_| seal(&**evaluator, leading, &envelope.command, &effects)).transpose()?;
         if head.own_slots != leading.head.own_slots {
             if let Some(Kind::SplitShard(request)) = &envelope.command.kind {
                 batch.new_shard_head = Some(split::new_head(request, head)?.effect());
@@ -373,8 +370,7 @@ fn seal(
         // A restore loads replies as they were sealed.
         (Some(pb::effect::Change::Put(plain)), Some(user)) if !is_sealed(plain) => {
             let waits = || Failure::new(Reason::NotReady, "this node does not have the cluster's key ring yet");
-            let sealed =
-                leading.key_ring.as_ref().ok_or_else(waits)?.seal(&user, effect.table(), &effect.key, plain)?;
+            let sealed = leading.sealer.as_ref().ok_or_else(waits)?.seal(&user, effect.table(), &effect.key, plain)?;
             Ok(cirrus_engine::effect::put(effect.table(), effect.key.clone(), sealed))
         }
         _ => Ok(effect.clone()),

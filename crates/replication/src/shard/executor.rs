@@ -24,6 +24,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_engine::{Overlay, revisions};
+use cirrus_proto::cipher::Cipher;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::ShardState;
@@ -136,7 +137,7 @@ impl Executor {
                     in_flight: 0,
                     split_sequence: None,
                     broken: false,
-                    key_ring: None,
+                    sealer: None,
                 })
             }
             Err(failure) => {
@@ -191,7 +192,7 @@ impl Executor {
                 if leading.in_flight > 0 {
                     break;
                 }
-                leading.key_ring = self.state.keys().ring().ok().flatten();
+                leading.sealer = self.state.cipher().and_then(Cipher::sealer);
             }
             let input = BatchInput { leading, waiting };
             let (input, batch) = self.evaluation.next_batch(input).await?;

@@ -46,7 +46,6 @@ use crate::raft::splits::Splits;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::Group;
 use crate::shard::evaluation::{Evaluation, EvaluatorFactory};
-use crate::shard::evaluator::Evaluator;
 use crate::shard::executor::{Executor, ExecutorMetrics};
 use crate::shard::leader_contact::announce;
 use crate::shard::load::Load;

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_encryption::Keys;
+use cirrus_proto::cipher::Cipher;
 use cirrus_proto::internal::v1::Table;
 
 use super::store::{self, InMemory, StoreSnapshot};
@@ -16,9 +16,10 @@ use crate::StorageError;
 pub type Visit<'call> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'call;
 
 impl ShardState {
-    /// Returns the keys for the state's sealed values.
-    pub fn keys(&self) -> &Keys {
-        &self.resources.keys
+    /// Returns the cipher for the state's sealed values; `None` if the node does not encrypt.
+    #[inline]
+    pub fn cipher(&self) -> Option<&dyn Cipher> {
+        self.resources.cipher.as_deref()
     }
 
     /// Returns the value of a key.

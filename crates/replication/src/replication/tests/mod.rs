@@ -281,7 +281,7 @@ impl TestNode {
             false => Ok(()),
         });
         let config = ReplicationConfig {
-            keys: Default::default(),
+            cipher: None,
             node_id: id,
             address: gateway.address(),
             http_address: String::new(),
