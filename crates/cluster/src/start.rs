@@ -164,7 +164,7 @@ impl ClusterNode {
         tasks.spawn(sweep::run(node.clone()));
         tasks.spawn(state_metrics::run(node.clone()));
         tasks.spawn(schedule_runner::run(node.clone()));
-        tasks.spawn(node.evaluators.clone().tidy_up());
+        tasks.spawn(node.evaluators.clone().evict_periodically());
         drop(tasks);
         node.start_security();
         Ok(node)

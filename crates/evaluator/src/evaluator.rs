@@ -18,7 +18,7 @@ use cirrus_proto::v1::CallResponse;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Evaluated, Evaluator, Stopped, ThreadKind};
 
-use crate::calls::{CallRunner, Calling};
+use crate::calls::{CallContext, CallRunner};
 use crate::catalog::{self, CATALOG_SHARD, CatalogHandle, library_changes, schedules, schemas};
 use crate::databases::{Owner, Schemas, SqlCommands};
 use crate::rights::Rights;
@@ -36,11 +36,11 @@ pub(crate) struct ShardEvaluator {
 }
 
 impl ShardEvaluator {
-    pub(crate) fn new(shard_id: u32, calling: &Calling, sql: SqlLimits) -> Self {
-        let catalog = calling.catalog.clone();
+    pub(crate) fn new(shard_id: u32, context: &CallContext, sql: SqlLimits) -> Self {
+        let catalog = context.catalog.clone();
         let sql = SqlCommands::new(Owner::Shard(shard_id), sql, Schemas::Catalog(catalog.clone()));
-        let Calling { rights, shares, stored, .. } = calling.clone();
-        ShardEvaluator { shard_id, calls: CallRunner::new(shard_id, calling), sql, catalog, rights, shares, stored }
+        let CallContext { rights, shares, stored, .. } = context.clone();
+        ShardEvaluator { shard_id, calls: CallRunner::new(shard_id, context), sql, catalog, rights, shares, stored }
     }
 
     /// Returns the handle with which other threads can watch and kill the running call.

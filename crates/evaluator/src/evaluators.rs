@@ -17,7 +17,7 @@ use futures::stream::{self, Stream, StreamExt as _};
 use tokio::time::Instant;
 
 use crate::call_metrics::{self, KnownProcedures};
-use crate::calls::{self, CallControls, CallId, Calling, LogBook, LogSettings, RuntimeId};
+use crate::calls::{self, CallContext, CallControls, CallId, LogBook, LogSettings, RuntimeId};
 use crate::catalog::{CATALOG_SHARD, CatalogHandle, offers_dbfile, schemas};
 use crate::databases;
 use crate::evaluator::ShardEvaluator;
@@ -46,7 +46,7 @@ pub struct EvaluatorSettings {
 /// All evaluators of a node.
 pub struct Evaluators {
     settings: EvaluatorSettings,
-    calling: Calling,
+    context: CallContext,
     controls: Arc<CallControls>,
     reader: Reader,
 }
@@ -69,50 +69,50 @@ impl Evaluators {
         let rights = Arc::new(Rights::new(rights, catalog.clone()));
         let shares = Arc::new(Shares::new(settings.fair_shares, settings.limits.mailbox_commands));
         let (limits, stored) = (settings.limits, Arc::default());
-        let calling =
-            Calling { limits, catalog: catalog.clone(), procedures, governor, log_book, rights, shares, stored };
+        let context =
+            CallContext { limits, catalog: catalog.clone(), procedures, governor, log_book, rights, shares, stored };
         let controls = Arc::new(CallControls::default());
         let reader = Reader {
             limits: settings.limits,
-            calls: ReadCalls::new(calling.clone(), controls.clone(), settings.sql),
-            databases: SqlReads::new(settings.sql, catalog, calling.shares.clone()),
-            rights: calling.rights.clone(),
-            shares: calling.shares.clone(),
+            calls: ReadCalls::new(context.clone(), controls.clone(), settings.sql),
+            databases: SqlReads::new(settings.sql, catalog, context.shares.clone()),
+            rights: context.rights.clone(),
+            shares: context.shares.clone(),
             disk: ReadPool::new("read"),
         };
-        Ok(Evaluators { settings, calling, controls, reader })
+        Ok(Evaluators { settings, context, controls, reader })
     }
 
     /// Creates the evaluator for a shard's executor.
     pub fn for_shard(&self, shard_id: u32) -> Box<dyn Evaluator> {
-        let evaluator = ShardEvaluator::new(shard_id, &self.calling, self.settings.sql);
+        let evaluator = ShardEvaluator::new(shard_id, &self.context, self.settings.sql);
         self.controls.register(RuntimeId::Shard(shard_id), evaluator.control());
         Box::new(evaluator)
     }
 
     /// Connects the evaluators to this node's replica of the catalog. Called once the node belongs to a cluster.
     pub fn follow_catalog(&self, replication: &Arc<Replication>, shard_count: u32) {
-        self.calling.catalog.set(replication, shard_count);
+        self.context.catalog.set(replication, shard_count);
     }
 
     /// Periodically drops idle entries of the governor and the shares, until the node stops.
-    pub async fn tidy_up(self: Arc<Self>) {
-        tokio::join!(governor::tidy_up(&self.calling.governor), self.calling.shares.tidy_up());
+    pub async fn evict_periodically(self: Arc<Self>) {
+        tokio::join!(governor::evict_periodically(&self.context.governor), self.context.shares.evict_periodically());
     }
 
     /// Returns the rights and keys that are in force.
     pub fn rights(&self) -> &Rights {
-        &self.calling.rights
+        &self.context.rights
     }
 
     /// Returns the callers' and users' shares of this node.
     pub fn shares(&self) -> &Arc<Shares> {
-        &self.calling.shares
+        &self.context.shares
     }
 
     /// Returns the bytes that users have stored.
     pub fn stored(&self) -> &StoredBytes {
-        &self.calling.stored
+        &self.context.stored
     }
 
     /// Refuses a call immediately if it would be refused when its turn comes. This node must lead the shard.
@@ -124,7 +124,7 @@ impl Evaluators {
         if shard.id() == CATALOG_SHARD {
             return Ok(());
         }
-        let refused = self.calling.governor.admit_arriving(&self.calling.catalog, shard, request);
+        let refused = self.context.governor.admit_arriving(&self.context.catalog, shard, request);
         let Err(refusal) = refused else { return Ok(()) };
         // If this may be a repeated request, let the evaluator decide, because such a request must get its first answer again.
         let view = shard.view();
@@ -140,7 +140,7 @@ impl Evaluators {
     /// # Errors
     /// NOT_READY.
     pub async fn entry_applied(&self, command: &Command, deadline: Instant) -> Result<(), Failure> {
-        self.calling.catalog.entry_applied(command, deadline).await
+        self.context.catalog.entry_applied(command, deadline).await
     }
 
     /// Answers a query from this node's replica, once the query's consistency allows it.
@@ -161,12 +161,12 @@ impl Evaluators {
         request: &SqlQueryStreamRequest,
         visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
-        stream_query((&self.calling.catalog, &self.settings.sql), shard, request, visit)
+        stream_query((&self.context.catalog, &self.settings.sql), shard, request, visit)
     }
 
     /// Whether the procedure is declared read-only, according to this node's catalog.
     pub fn is_read_only(&self, request: &CallRequest) -> bool {
-        self.calling.catalog.is_read_only(&request.procedure, &request.key)
+        self.context.catalog.is_read_only(&request.procedure, &request.key)
     }
 
     /// Returns whether SPHiveDB's protocol offers this dbfile, and whether it offers this dbname, according to this node's catalog.
@@ -174,7 +174,7 @@ impl Evaluators {
     /// # Errors
     /// NOT_READY before the node has the catalog; INTERNAL if the stored data is unreadable.
     pub fn sphivedb_offers(&self, dbfile: u32, dbname: &str) -> Result<(bool, bool), Failure> {
-        self.calling.catalog.read(|reads| {
+        self.context.catalog.read(|reads| {
             let settings = schemas::sphivedb_settings(reads)?;
             Ok((offers_dbfile(&settings, dbfile), schemas::current(reads, dbname)?.is_some()))
         })
@@ -192,7 +192,7 @@ impl Evaluators {
 
     /// Returns the procedures that are suspended now.
     pub fn suspended(&self) -> Vec<SuspendedProcedure> {
-        self.calling.governor.suspended(self.settings.node_id, Instant::now())
+        self.context.governor.suspended(self.settings.node_id, Instant::now())
     }
 
     /// Streams the log lines of calls. The stream begins with the kept lines, in messages that all have `more_kept` set except the last
@@ -204,11 +204,11 @@ impl Evaluators {
         &self,
         request: &FollowLogsRequest,
     ) -> Result<impl Stream<Item = FollowLocalLogsResponse> + Send + 'static, Failure> {
-        let (kept, following) = self.calling.log_book.read(request)?;
+        let (kept, subscription) = self.context.log_book.read(request)?;
         let kept = stream::iter(calls::kept_messages(kept));
-        let written = stream::unfold(following, |following| async move {
-            let mut following = following?;
-            Some((following.next().await, Some(following)))
+        let written = stream::unfold(subscription, |subscription| async move {
+            let mut subscription = subscription?;
+            Some((subscription.next().await, Some(subscription)))
         });
         Ok(kept.chain(written))
     }

@@ -12,21 +12,22 @@ use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 use rusqlite::Connection;
 
-use crate::budget::Budget;
+use crate::DatabaseId;
 use crate::cache::{Open, OpenDatabases};
-use crate::connection::{self, Purpose, forget_request};
-use crate::file::{File, Written};
-use crate::gate::{Gate, Mode};
-use crate::keys::{entry_key, page_prefix};
-use crate::memory::Allowance;
-use crate::running::{Committed, Reads, Running, run};
+use crate::limits::budget::Budget;
+use crate::limits::memory::Allowance;
+use crate::limits::spent::Spent;
 use crate::schema::Schema;
-use crate::session::Session;
-use crate::spent::Spent;
+use crate::sqlite::authorizer::{Authorizer, Mode};
+use crate::sqlite::connection::{self, Purpose, forget_request};
+use crate::sqlite::errors;
+use crate::sqlite::file::{File, Written};
+use crate::sqlite::running::{Committed, Reads, Running, run};
+use crate::sqlite::session::Session;
 use crate::statement::{Parameters, ResultSet, Statement, TakeParts};
 use crate::statistics::Statistics;
-use crate::stored::{Stored, live_entry, not_found, store};
-use crate::{DatabaseId, trouble};
+use crate::storage::keys::{entry_key, page_prefix};
+use crate::storage::stored::{Stored, live_entry, not_found, store};
 
 /// Maximum length of the error message that is stored with a database after a failed upgrade, in characters.
 const FAILURE_MESSAGE_CHARACTERS: usize = 300;
@@ -304,7 +305,7 @@ impl Databases {
             reads,
             file: File::pages(page_prefix(id, entry.page_set), entry.page_bytes as usize, entry.page_count).into(),
             budget: Budget::new(request.cpu.map_or(limit, |cpu| cpu.min(limit)), request.killed),
-            gate: Gate::new(),
+            authorizer: Authorizer::new(),
             now_ms,
             spent: Cell::default(),
         };
@@ -387,7 +388,7 @@ fn run_statements(
     };
     let connection = match opened {
         Ok(connection) => connection,
-        Err(error) => return (Err(trouble::failure(&error, running, limits)), None),
+        Err(error) => return (Err(errors::failure(&error, running, limits)), None),
     };
     let (read_only, parts) = match access {
         Access::Execute => (false, None),
@@ -406,14 +407,14 @@ fn run_statements(
     });
     let (rows, bytes) = session.reply();
     running.spent.set(Spent { cpu: running.budget.used(), rows, bytes, ..running.spent.get() });
-    running.gate.enter(Mode::Internal);
+    running.authorizer.enter(Mode::Internal);
     let forgotten = forget_request(&connection, session.foreign_keys_switched());
     // If a statement fails after SQLite has committed the upgrade, the connection contains pages that were never stored.
     let spoiled = match &results {
         Ok(_) => false,
-        Err(failure) => schema.is_some() || trouble::spoils_connection(failure),
+        Err(failure) => schema.is_some() || errors::spoils_connection(failure),
     };
-    let clean = forgotten.is_ok() && connection.is_autocommit() && !running.gate.noticed().temporary;
+    let clean = forgotten.is_ok() && connection.is_autocommit() && !running.authorizer.noticed().temporary;
     (results, (clean && !spoiled).then_some(connection))
 }
 

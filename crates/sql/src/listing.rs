@@ -9,10 +9,10 @@ use cirrus_proto::internal::v1::{DatabaseStage, StoredDatabase};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::SlotRange;
 
-use crate::keys::{database_of_entry, entries_prefix, entry_key, past};
-use crate::running::{Committed, Reads as _};
+use crate::sqlite::running::{Committed, Reads as _};
 use crate::statement::Cell;
-use crate::stored::{decode_entry, live_entry, not_found};
+use crate::storage::keys::{database_of_entry, entries_prefix, entry_key, past};
+use crate::storage::stored::{decode_entry, live_entry, not_found};
 use crate::{DatabaseId, Databases, Request, Statement};
 
 /// Maximum number of databases that are examined for one page of a list, whether or not they match the filter.

@@ -5,8 +5,8 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{DatabaseStage, Table};
 use prost::Message;
 
-use crate::keys::{entry_key, page_key, page_prefix};
-use crate::stored::{Changes, entry, not_found};
+use crate::storage::keys::{entry_key, page_key, page_prefix};
+use crate::storage::stored::{Changes, entry, not_found};
 use crate::{DatabaseId, Databases};
 
 /// The progress of a removal.

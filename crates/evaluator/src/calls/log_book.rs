@@ -1,7 +1,7 @@
-//! Keeps the latest log lines of a node's calls in memory, and streams new lines to followers: clients that watch the log.
+//! Keeps the latest log lines of a node's calls in memory, and streams new lines to subscribers: clients that watch the log.
 //!
-//! A call never waits for a follower. Each follower has a bounded queue and a rate limit; lines that exceed either are dropped, and the
-//! follower learns how many. Without followers, a line costs only its memory.
+//! A call never waits for a subscriber. Each subscriber has a bounded queue and a rate limit; lines that exceed either are dropped, and the
+//! subscriber learns how many. Without subscribers, a line costs only its memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,13 +20,13 @@ use tokio::time::Instant;
 
 use crate::token_bucket::TokenBucket;
 
-/// Maximum number of lines that wait for one follower.
+/// Maximum number of lines that wait for one subscriber.
 const QUEUE_LINES: usize = 1024;
 
-/// Maximum number of lines in one message to a follower.
+/// Maximum number of lines in one message to a subscriber.
 const BATCH_LINES: usize = 256;
 
-/// Maximum time until a follower learns about dropped lines, even if no further lines are written.
+/// Maximum time until a subscriber learns about dropped lines, even if no further lines are written.
 const DROPPED_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Retention and streaming limits for procedure logs.
@@ -34,9 +34,9 @@ const DROPPED_INTERVAL: Duration = Duration::from_millis(500);
 pub struct LogSettings {
     /// Number of lines kept for later requests.
     pub lines_kept: usize,
-    /// Maximum number of lines per second that one follower receives. The lines of one second may arrive in a single burst.
+    /// Maximum number of lines per second that one subscriber receives. The lines of one second may arrive in a single burst.
     pub lines_per_second: u32,
-    /// Maximum number of concurrent followers.
+    /// Maximum number of concurrent subscribers.
     pub followers: usize,
 }
 
@@ -50,19 +50,19 @@ impl Default for LogSettings {
 pub(crate) struct LogBook {
     node_id: u64,
     settings: LogSettings,
-    shelf: Mutex<Shelf>,
+    state: Mutex<State>,
     lines: Counter,
     dropped: Counter,
 }
 
 #[derive(Default)]
-struct Shelf {
+struct State {
     /// The kept lines, the latest last.
     kept: VecDeque<Arc<LogLine>>,
-    followers: Vec<Follower>,
+    subscribers: Vec<Subscriber>,
 }
 
-struct Follower {
+struct Subscriber {
     library: String,
     level: LogLevel,
     rate: TokenBucket,
@@ -70,8 +70,8 @@ struct Follower {
     dropped: Arc<AtomicU64>,
 }
 
-/// Receives the new lines for one follower. Dropping this ends the stream.
-pub(crate) struct Following {
+/// Receives the new lines for one subscriber. Dropping this ends the stream.
+pub(crate) struct Subscription {
     queue: mpsc::Receiver<Arc<LogLine>>,
     dropped: Arc<AtomicU64>,
 }
@@ -79,7 +79,7 @@ pub(crate) struct Following {
 /// Registers descriptions of this module's metrics.
 pub(crate) fn describe() {
     metrics::describe_counter!("cirrus_call_log_lines_total", "Lines that calls logged");
-    metrics::describe_counter!("cirrus_call_log_lines_dropped_total", "Lines that a follower did not get");
+    metrics::describe_counter!("cirrus_call_log_lines_dropped_total", "Lines that a subscriber did not get");
 }
 
 impl LogBook {
@@ -87,7 +87,7 @@ impl LogBook {
         Arc::new(LogBook {
             node_id,
             settings,
-            shelf: Mutex::default(),
+            state: Mutex::default(),
             lines: metrics::counter!("cirrus_call_log_lines_total"),
             dropped: metrics::counter!("cirrus_call_log_lines_dropped_total"),
         })
@@ -110,25 +110,25 @@ impl LogBook {
             time_ms: 0,
             text: line.text.to_owned(),
         };
-        let mut shelf = self.shelf.lock();
+        let mut state = self.state.lock();
         // Read the clock while holding the lock, so that the lines are sorted by time.
         line.time_ms = wall_clock().now_ms;
         let line = Arc::new(line);
-        if !shelf.followers.is_empty() {
+        if !state.subscribers.is_empty() {
             let now = Instant::now();
-            shelf.followers.retain_mut(|follower| {
-                let is_there = !follower.queue.is_closed();
-                if is_there && follower.wants(&line) && !follower.offer(&line, now) {
+            state.subscribers.retain_mut(|subscriber| {
+                let is_there = !subscriber.queue.is_closed();
+                if is_there && subscriber.wants(&line) && !subscriber.offer(&line, now) {
                     self.dropped.increment(1);
                 }
                 is_there
             });
         }
         if self.settings.lines_kept > 0 {
-            if shelf.kept.len() >= self.settings.lines_kept {
-                shelf.kept.pop_front();
+            if state.kept.len() >= self.settings.lines_kept {
+                state.kept.pop_front();
             }
-            shelf.kept.push_back(line);
+            state.kept.push_back(line);
         }
     }
 
@@ -136,35 +136,35 @@ impl LogBook {
     /// is missing or repeated.
     ///
     /// # Errors
-    /// TOO_MANY_REQUESTS if the maximum number of followers is reached.
-    pub(crate) fn read(&self, request: &FollowLogsRequest) -> Result<(Vec<LogLine>, Option<Following>), Failure> {
+    /// TOO_MANY_REQUESTS if the maximum number of subscribers is reached.
+    pub(crate) fn read(&self, request: &FollowLogsRequest) -> Result<(Vec<LogLine>, Option<Subscription>), Failure> {
         let level = request.level();
-        let mut shelf = self.shelf.lock();
-        let following = request.follow.then(|| self.add_follower(&mut shelf, request)).transpose()?;
-        let wanted = shelf.kept.iter().rev().filter(|line| wants(&request.library, level, line));
+        let mut state = self.state.lock();
+        let subscription = request.follow.then(|| self.add_subscriber(&mut state, request)).transpose()?;
+        let wanted = state.kept.iter().rev().filter(|line| wants(&request.library, level, line));
         let mut kept: Vec<LogLine> = wanted.take(last_of(request)).map(|line| LogLine::clone(line)).collect();
         kept.reverse();
-        Ok((kept, following))
+        Ok((kept, subscription))
     }
 
-    fn add_follower(&self, shelf: &mut Shelf, request: &FollowLogsRequest) -> Result<Following, Failure> {
-        shelf.followers.retain(|follower| !follower.queue.is_closed());
+    fn add_subscriber(&self, state: &mut State, request: &FollowLogsRequest) -> Result<Subscription, Failure> {
+        state.subscribers.retain(|subscriber| !subscriber.queue.is_closed());
         let limit = self.settings.followers;
-        if shelf.followers.len() >= limit {
+        if state.subscribers.len() >= limit {
             let problem = format!("{limit} follow the calls' log on node {}, its limit", self.node_id);
             let failure = Failure::new(Reason::TooManyRequests, problem).with("limit", limit);
             return Err(failure.retry_after(Duration::from_secs(1)));
         }
         let (sender, queue) = mpsc::channel(QUEUE_LINES);
         let dropped = Arc::new(AtomicU64::new(0));
-        shelf.followers.push(Follower {
+        state.subscribers.push(Subscriber {
             library: request.library.clone(),
             level: request.level(),
             rate: TokenBucket::new(f64::from(self.settings.lines_per_second), Instant::now()),
             queue: sender,
             dropped: dropped.clone(),
         });
-        Ok(Following { queue, dropped })
+        Ok(Subscription { queue, dropped })
     }
 }
 
@@ -177,12 +177,12 @@ pub fn last_of(request: &FollowLogsRequest) -> usize {
     }
 }
 
-impl Follower {
+impl Subscriber {
     fn wants(&self, line: &LogLine) -> bool {
         wants(&self.library, self.level, line)
     }
 
-    /// Queues the line for the follower. If that is not possible, counts it as dropped.
+    /// Queues the line for the subscriber. If that is not possible, counts it as dropped.
     fn offer(&mut self, line: &Arc<LogLine>, now: Instant) -> bool {
         let goes = self.rate.try_take(1.0, now) && self.queue.try_send(line.clone()).is_ok();
         if !goes {
@@ -192,7 +192,7 @@ impl Follower {
     }
 }
 
-/// Whether the follower wants the line. An empty library name matches all libraries, and an unspecified level matches all levels.
+/// Whether the subscriber wants the line. An empty library name matches all libraries, and an unspecified level matches all levels.
 fn wants(library: &str, level: LogLevel, line: &LogLine) -> bool {
     (library.is_empty() || library == line.library) && line.level >= level as i32
 }
@@ -206,7 +206,7 @@ fn level_of(level: cirrus_procedures::LogLevel) -> LogLevel {
     }
 }
 
-impl Following {
+impl Subscription {
     /// Waits until new lines arrive or lines are dropped. Returns the new lines, and the number of dropped ones.
     pub(crate) async fn next(&mut self) -> FollowLocalLogsResponse {
         loop {
@@ -305,9 +305,9 @@ mod tests {
             ("a", LogLevel::Debug, true, None, &[]),
         ];
         for (library, level, follow, last, expected) in cases {
-            let (kept, following) = book.read(&request(library, *level, *follow, *last)).unwrap();
+            let (kept, subscription) = book.read(&request(library, *level, *follow, *last)).unwrap();
             assert_eq!(texts(&kept), *expected, "{library:?} {level:?} {last:?}");
-            assert_eq!(following.is_some(), *follow);
+            assert_eq!(subscription.is_some(), *follow);
         }
         let (kept, _) = book.read(&request("b", LogLevel::Error, false, None)).unwrap();
         let (line, now_ms) = (&kept[0], wall_clock().now_ms);
@@ -316,21 +316,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_follower_gets_what_is_written_from_then_on() {
+    async fn a_subscriber_gets_what_is_written_from_then_on() {
         use cirrus_procedures::LogLevel::{Debug, Info, Warn};
         let book = book(LogSettings::default());
         write(&book, "a", Info, "before");
-        let (kept, following) = book.read(&request("a", LogLevel::Info, true, Some(10))).unwrap();
-        let mut following = following.unwrap();
+        let (kept, subscription) = book.read(&request("a", LogLevel::Info, true, Some(10))).unwrap();
+        let mut subscription = subscription.unwrap();
         assert_eq!(texts(&kept), ["before"]);
         for (library, level, text) in [("a", Debug, "low"), ("b", Warn, "other"), ("a", Info, "1"), ("a", Warn, "2")] {
             write(&book, library, level, text);
         }
-        let got = following.next().await;
+        let got = subscription.next().await;
         assert_eq!((texts(&got.lines), got.dropped), (vec!["1", "2"], 0));
-        drop(following);
+        drop(subscription);
         write(&book, "a", Info, "nobody");
-        assert!(book.shelf.lock().followers.is_empty());
+        assert!(book.state.lock().subscribers.is_empty());
     }
 
     #[tokio::test]
@@ -338,14 +338,14 @@ mod tests {
         use cirrus_procedures::LogLevel::Info;
         for (lines_per_second, expected) in [(100, 100), (1_000_000, QUEUE_LINES)] {
             let book = book(LogSettings { lines_per_second, ..Default::default() });
-            let (_, following) = book.read(&request("", LogLevel::Debug, true, None)).unwrap();
-            let mut following = following.unwrap();
+            let (_, subscription) = book.read(&request("", LogLevel::Debug, true, None)).unwrap();
+            let mut subscription = subscription.unwrap();
             for number in 0..5000 {
                 write(&book, "a", Info, &number.to_string());
             }
             let (mut lines, mut dropped) = (0, 0);
             while lines + dropped < 5000 {
-                let got = following.next().await;
+                let got = subscription.next().await;
                 assert!(got.lines.len() <= BATCH_LINES);
                 lines += got.lines.len();
                 dropped += got.dropped as usize;
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn followers_are_bounded_and_those_that_left_make_room() {
+    fn subscribers_are_bounded_and_those_that_left_make_room() {
         let book = book(LogSettings { followers: 2, ..Default::default() });
         let follow = request("", LogLevel::Debug, true, None);
         let first = book.read(&follow).unwrap();

@@ -10,4 +10,4 @@ pub use self::controls::CallId;
 pub(crate) use self::controls::{CallControls, RuntimeId};
 pub(crate) use self::log_book::{LogBook, describe, kept_messages};
 pub use self::log_book::{LogSettings, last_of};
-pub(crate) use self::runner::{CallRunner, Calling};
+pub(crate) use self::runner::{CallContext, CallRunner};

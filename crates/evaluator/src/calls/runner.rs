@@ -34,7 +34,7 @@ const SHARED_TIME: Duration = Duration::from_millis(2);
 
 /// The settings and state that all [`CallRunner`]s of a node share.
 #[derive(Clone)]
-pub(crate) struct Calling {
+pub(crate) struct CallContext {
     pub(crate) limits: Limits,
     pub(crate) catalog: Arc<CatalogHandle>,
     pub(crate) procedures: Arc<KnownProcedures>,
@@ -58,16 +58,16 @@ pub(crate) struct CallRunner {
 }
 
 impl CallRunner {
-    pub(crate) fn new(shard_id: u32, calling: &Calling) -> Self {
-        let lines = calling.log_book.lines(shard_id);
+    pub(crate) fn new(shard_id: u32, context: &CallContext) -> Self {
+        let lines = context.log_book.lines(shard_id);
         CallRunner {
             shard_id,
-            runtime: Runtime::new(calling.limits, rand::random()).with_log(lines.clone()),
+            runtime: Runtime::new(context.limits, rand::random()).with_log(lines.clone()),
             lines,
-            catalog: calling.catalog.clone(),
-            governor: calling.governor.clone(),
-            rights: calling.rights.clone(),
-            metrics: CallMetrics::new(calling.procedures.clone()),
+            catalog: context.catalog.clone(),
+            governor: context.governor.clone(),
+            rights: context.rights.clone(),
+            metrics: CallMetrics::new(context.procedures.clone()),
             quick: QuickProcedures::default(),
         }
     }

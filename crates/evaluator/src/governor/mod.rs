@@ -37,7 +37,7 @@ pub use self::breaker::SuspensionSettings;
 /// if it has limits.
 const LIBRARIES_MAX: usize = 256;
 
-const TIDY_INTERVAL: Duration = Duration::from_secs(10);
+const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Decides which calls a node runs.
 pub(crate) struct Governor {
@@ -160,7 +160,7 @@ impl Governor {
 
     /// Returns the suspended procedures, sorted by name.
     pub(crate) fn suspended(&self, node_id: u64, now: Instant) -> Vec<SuspendedProcedure> {
-        self.tidy(now);
+        self.evict_idle(now);
         let mut suspended = Vec::new();
         for (name, library) in &*self.libraries.lock() {
             let procedures = library.suspended(now).map(|(library_version, function, suspension)| SuspendedProcedure {
@@ -177,7 +177,7 @@ impl Governor {
     }
 
     /// Drops idle libraries. This cannot wait for their next call, which may never come.
-    fn tidy(&self, now: Instant) {
+    fn evict_idle(&self, now: Instant) {
         let mut libraries = self.libraries.lock();
         forget_idle(&mut libraries, now);
         set_suspended_gauge(&libraries, now);
@@ -186,10 +186,10 @@ impl Governor {
 }
 
 /// Periodically drops idle libraries. Never returns.
-pub(crate) async fn tidy_up(governor: &Governor) {
+pub(crate) async fn evict_periodically(governor: &Governor) {
     loop {
-        tokio::time::sleep(TIDY_INTERVAL).await;
-        governor.tidy(Instant::now());
+        tokio::time::sleep(EVICTION_INTERVAL).await;
+        governor.evict_idle(Instant::now());
     }
 }
 

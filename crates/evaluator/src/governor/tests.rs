@@ -199,6 +199,6 @@ fn what_is_kept_in_mind_is_bounded() {
     run(&governor, called("new", 1, "f"), Some(Reason::CallTimeout), later).unwrap();
     assert_eq!(sizes(&governor), (2, 0));
     drop(permit);
-    governor.tidy(later + Duration::from_secs(600));
+    governor.evict_idle(later + Duration::from_secs(600));
     assert_eq!(sizes(&governor), (0, 0));
 }

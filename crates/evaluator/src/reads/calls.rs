@@ -14,13 +14,13 @@ use tokio::time::Instant;
 
 use super::pool::ReadPool;
 use super::timed::{ReadTime, Timed};
-use crate::calls::{CallControls, CallRunner, Calling, RuntimeId};
+use crate::calls::{CallContext, CallControls, CallRunner, RuntimeId};
 use crate::databases::{Owner, Schemas, SqlCommands};
 use crate::shares::Claim;
 
 /// Runs this node's read-only calls.
 pub(crate) struct ReadCalls {
-    calling: Calling,
+    context: CallContext,
     controls: Arc<CallControls>,
     sql: SqlLimits,
     pool: ReadPool<Reader>,
@@ -35,8 +35,8 @@ struct Reader {
 }
 
 impl ReadCalls {
-    pub(crate) fn new(calling: Calling, controls: Arc<CallControls>, sql: SqlLimits) -> Self {
-        ReadCalls { calling, controls, sql, pool: ReadPool::new("call"), made: AtomicU32::new(0) }
+    pub(crate) fn new(context: CallContext, controls: Arc<CallControls>, sql: SqlLimits) -> Self {
+        ReadCalls { context, controls, sql, pool: ReadPool::new("call"), made: AtomicU32::new(0) }
     }
 
     /// Runs the call on this node's newest state. Waits for its turn until the deadline.
@@ -52,9 +52,9 @@ impl ReadCalls {
         time: ReadTime,
         deadline: Instant,
     ) -> Result<Timed<Result<CallResponse, Failure>>, Failure> {
-        self.calling.governor.admit_arriving(&self.calling.catalog, shard, &request)?;
-        let (shard_id, limits) = (shard.id(), self.calling.limits);
-        let (clock, shares) = (shard.clock().clone(), self.calling.shares.clone());
+        self.context.governor.admit_arriving(&self.context.catalog, shard, &request)?;
+        let (shard_id, limits) = (shard.id(), self.context.limits);
+        let (clock, shares) = (shard.clock().clone(), self.context.shares.clone());
         let read = move |Reader { runner, sql }: &mut Reader, view: &SnapshotView<'_>| {
             runner.serve(shard_id);
             let stored = ShardHead::load(view)?;
@@ -79,11 +79,11 @@ impl ReadCalls {
     }
 
     fn reader(&self) -> Reader {
-        let runner = CallRunner::new(0, &self.calling);
+        let runner = CallRunner::new(0, &self.context);
         self.controls.register(RuntimeId::Reader(self.made.fetch_add(1, Relaxed)), runner.control());
         Reader {
             runner,
-            sql: SqlCommands::new(Owner::Queries, self.sql, Schemas::Catalog(self.calling.catalog.clone())),
+            sql: SqlCommands::new(Owner::Queries, self.sql, Schemas::Catalog(self.context.catalog.clone())),
         }
     }
 }

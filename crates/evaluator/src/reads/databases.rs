@@ -60,7 +60,7 @@ impl SqlReads {
             let claim = Claim::of_query(&query);
             shares.check_debt(claim)?;
             let query = query.kind.as_ref().ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?;
-            let (kind, sizes) = asked(query);
+            let (kind, sizes) = kind_and_sizes(query);
             let began = Instant::now();
             let outcome = shares.measure(claim, || answer(&mut reader.databases, (&catalog, &clock), view, query));
             reader.meters.record(kind, began.elapsed(), &outcome, 0, sizes);
@@ -96,7 +96,7 @@ pub fn check_user(shard: &Shard, user: &[u8]) -> Result<(), Failure> {
 }
 
 /// Returns the kind and the sizes of a query, for the metrics.
-fn asked(query: &query::Kind) -> (RequestKind, Sizes<'_>) {
+fn kind_and_sizes(query: &query::Kind) -> (RequestKind, Sizes<'_>) {
     match query {
         query::Kind::SqlQuery(request) => {
             (RequestKind::Query, Sizes::of(request.database.as_ref(), &request.statements))

@@ -183,7 +183,7 @@ impl Ledger {
     }
 
     /// Drops idle tenants.
-    pub(super) fn tidy(&mut self, now: Instant) {
+    pub(super) fn evict_idle(&mut self, now: Instant) {
         let idle_max = if self.tenants.len() >= KEPT_MAX { Duration::ZERO } else { IDLE_MAX };
         self.tenants.retain(|_, tenant| tenant.matters(now) || tenant.seen + idle_max > now);
     }
@@ -251,12 +251,12 @@ mod tests {
     }
 
     #[test]
-    fn a_debt_outlasts_tidying_and_idle_tenants_do_not() {
+    fn a_debt_outlasts_eviction_and_idle_tenants_do_not() {
         let now = Instant::now();
         let mut ledger = crowded(63, now);
         ledger.charge((0, b""), 1000 * MS, now, now);
         (1..=63).for_each(|id| ledger.end(id, now));
-        ledger.tidy(now + IDLE_MAX);
+        ledger.evict_idle(now + IDLE_MAX);
         assert_eq!(Vec::from_iter(ledger.tenants.keys()), [&0]);
     }
 }

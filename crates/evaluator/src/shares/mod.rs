@@ -297,10 +297,10 @@ impl Shares {
     }
 
     /// Drops idle tenants, until the node stops.
-    pub(crate) async fn tidy_up(&self) {
+    pub(crate) async fn evict_periodically(&self) {
         loop {
             tokio::time::sleep(Duration::from_secs(2)).await;
-            self.ledgers.lock().iter_mut().for_each(|ledger| ledger.tidy(Instant::now()));
+            self.ledgers.lock().iter_mut().for_each(|ledger| ledger.evict_idle(Instant::now()));
         }
     }
 }

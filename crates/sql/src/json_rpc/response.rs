@@ -7,8 +7,8 @@ use serde_json::Value;
 use super::INTERNAL_ERROR;
 use super::request::{Call, Identified, Incoming};
 use crate::functions::real_as_text;
+use crate::sqlite::errors::{SQLITE_CODE, SQLITE_MESSAGE};
 use crate::statement::{Cell, ResultSet};
-use crate::trouble::{SQLITE_CODE, SQLITE_MESSAGE};
 
 /// The result of a call.
 #[derive(Clone, Debug, PartialEq)]

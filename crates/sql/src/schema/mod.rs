@@ -21,12 +21,12 @@ use std::time::Duration;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
 
-use crate::budget::Budget;
-use crate::connection::open_empty;
-use crate::gate::Mode;
-use crate::running::{Running, run};
-use crate::session::Session;
-use crate::trouble;
+use crate::limits::budget::Budget;
+use crate::sqlite::authorizer::Mode;
+use crate::sqlite::connection::open_empty;
+use crate::sqlite::errors;
+use crate::sqlite::running::{Running, run};
+use crate::sqlite::session::Session;
 use ddl::{ColumnDefinition, column_definitions};
 pub(crate) use ddl::{first_word, quoted, type_as_written};
 
@@ -167,7 +167,7 @@ fn on_empty_database<R>(
     let running =
         Running::without_shard(Vec::new(), Budget::new(Duration::from_millis(limits.upgrade_cpu_ms), &killed));
     run(&running, || {
-        let connection = open_empty(limits).map_err(|error| trouble::failure(&error, &running, limits))?;
+        let connection = open_empty(limits).map_err(|error| errors::failure(&error, &running, limits))?;
         work(&Session::new(&connection, &running, limits))
     })
 }

@@ -4,8 +4,8 @@ use cirrus_proto::{Failure, Reason};
 
 use super::ddl::quoted;
 use super::{Migration, Schema, Table};
-use crate::gate::Mode;
-use crate::session::Session;
+use crate::sqlite::authorizer::Mode;
+use crate::sqlite::session::Session;
 
 impl Session<'_> {
     /// Upgrades the database in a separate transaction. Foreign keys are off while it runs, as SQLite recommends for schema changes.

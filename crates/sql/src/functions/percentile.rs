@@ -6,7 +6,7 @@ use rusqlite::functions::{Aggregate, Context, FunctionFlags, WindowAggregate};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Error, Result, ffi};
 
-use crate::memory::Reserved;
+use crate::limits::memory::Reserved;
 
 /// As in SQLite, the fractions of two rows count as equal if they differ by at most this much.
 const FRACTION_TOLERANCE: f64 = 0.001;

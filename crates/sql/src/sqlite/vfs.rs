@@ -10,7 +10,7 @@ use sqlite_plugin::flags::{AccessFlags, LockLevel, OpenKind, OpenOpts};
 use sqlite_plugin::vars;
 use sqlite_plugin::vfs::{RegisterOpts, Vfs, VfsHandle, VfsResult, register_static};
 
-use crate::running::{Running, ask};
+use crate::sqlite::running::{Running, ask};
 
 /// The name of the file system.
 pub(crate) const NAME: &CStr = c"cirrus";

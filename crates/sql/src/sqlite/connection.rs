@@ -8,10 +8,10 @@ use rusqlite::hooks::{AuthContext, Authorization};
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags, Result, ffi};
 
-use crate::budget::OPERATIONS_BETWEEN_CHECKS;
 use crate::functions;
-use crate::running::ask;
-use crate::vfs;
+use crate::limits::budget::OPERATIONS_BETWEEN_CHECKS;
+use crate::sqlite::running::ask;
+use crate::sqlite::vfs;
 
 /// Size of a connection's page cache, in KiB. Pages that do not fit are read from the shard's state again.
 const CACHE_KIB: usize = 512;
@@ -107,8 +107,8 @@ fn must_stop() -> bool {
     ask(|running| running.budget.is_exhausted()).unwrap_or(false)
 }
 
-fn decide(asked: AuthContext<'_>) -> Authorization {
-    ask(|running| running.gate.decide(&asked)).unwrap_or(Authorization::Deny)
+fn decide(context: AuthContext<'_>) -> Authorization {
+    ask(|running| running.authorizer.decide(&context)).unwrap_or(Authorization::Deny)
 }
 
 /// Resets the state that a connection keeps after a request's transaction.

@@ -4,6 +4,8 @@
 //! A request that takes too long can be stopped between two operations of SQLite's virtual machine, but not within a function. SQLite's own
 //! `instr` would take half a minute to search a megabyte for another megabyte, and could not be stopped.
 
+mod percentile;
+
 use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -36,7 +38,7 @@ pub(crate) fn define(connection: &Connection, value_bytes: usize) -> Result<()> 
             })?;
         }
     }
-    crate::percentile::define(connection, flags)?;
+    percentile::define(connection, flags)?;
     let flags = flags | FunctionFlags::SQLITE_RESULT_SUBTYPE;
     connection.create_scalar_function(c"json_patch", 2, flags, |context: &mut Context<'_>| {
         bounded(context, "SELECT json_patch(?1, ?2)").map(|patched| (patched, Some(JSON_SUBTYPE)))

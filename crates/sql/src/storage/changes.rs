@@ -6,7 +6,7 @@ use cirrus_engine::{Savepoint, Transaction};
 use cirrus_proto::internal::v1::Table;
 
 use crate::DatabaseId;
-use crate::keys::{database_of_entry, database_of_page};
+use crate::storage::keys::{database_of_entry, database_of_page};
 
 /// A transaction's changes to one database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,8 +4,8 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
 use rusqlite::{Error, ffi};
 
-use crate::budget::Stop;
-use crate::running::Running;
+use crate::limits::budget::Stop;
+use crate::sqlite::running::Running;
 
 /// Name of the metadata field that contains SQLite's primary result code.
 pub(crate) const SQLITE_CODE: &str = "sqlite_code";
@@ -19,7 +19,7 @@ pub(crate) fn failure(error: &Error, running: &Running<'_>, limits: &SqlLimits) 
     }
     let (code, extended_code) = codes(error);
     let message = message(error);
-    let refused = running.gate.take_refused();
+    let refused = running.authorizer.take_refused();
     let mut failure = match running.budget.stopped() {
         Some(Stop::Time) => {
             let limit_ms = running.budget.limit().as_millis();

@@ -10,8 +10,8 @@ use cirrus_proto::internal::v1::{DatabaseStage, StoredDatabase, StoredPageSet, S
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
-use crate::keys::{UNUSED_SETS, entry_key, page_key, page_prefix, past, set_of_record, set_record_key};
-use crate::stored::entry;
+use crate::storage::keys::{UNUSED_SETS, entry_key, page_key, page_prefix, past, set_of_record, set_record_key};
+use crate::storage::stored::entry;
 use crate::{DatabaseId, Databases};
 
 /// A set that has got no pages for this long is abandoned.

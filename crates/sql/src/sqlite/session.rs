@@ -11,11 +11,11 @@ use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::{Batch, Connection, Error, Params, Row};
 
 use crate::databases::Request;
-use crate::gate::Mode;
-use crate::running::Running;
 use crate::schema::{first_word, type_as_written};
+use crate::sqlite::authorizer::Mode;
+use crate::sqlite::errors;
+use crate::sqlite::running::Running;
 use crate::statement::{Cell, Column, Parameters, Part, ResultSet, Statement, TakeParts};
-use crate::trouble;
 
 /// The declared types that SQLite stores as a code, not as text, and therefore returns in capitals.
 const STANDARD_TYPES: &[&str] = &["ANY", "BLOB", "INT", "INTEGER", "REAL", "TEXT"];
@@ -96,7 +96,7 @@ impl<'s> Session<'s> {
         prepare(self)?;
         self.transaction(|| {
             for (index, statement) in statements.iter().enumerate().skip(results.len()) {
-                self.running.gate.enter(mode);
+                self.running.authorizer.enter(mode);
                 let result = if statement.script {
                     self.script(&statement.sql, read_only)
                 } else {
@@ -111,7 +111,7 @@ impl<'s> Session<'s> {
     /// Runs `work` as a transaction, which is rolled back if it fails.
     pub(crate) fn transaction<R>(&self, work: impl FnOnce() -> Result<R, Failure>) -> Result<R, Failure> {
         self.internal("BEGIN")?;
-        self.running.gate.transaction_began();
+        self.running.authorizer.transaction_began();
         let outcome = work().and_then(|result| self.internal("COMMIT").map(|()| result));
         if outcome.is_err() && !self.connection.is_autocommit() {
             self.internal("ROLLBACK")?;
@@ -121,7 +121,7 @@ impl<'s> Session<'s> {
 
     /// Runs any number of statements, and ignores their rows.
     pub(crate) fn batch(&self, sql: &str, mode: Mode) -> Result<(), Failure> {
-        self.running.gate.enter(mode);
+        self.running.authorizer.enter(mode);
         self.each(sql, |statement| {
             if mode == Mode::Ddl {
                 check_creates(&statement.expanded_sql().unwrap_or_default())?;
@@ -134,7 +134,7 @@ impl<'s> Session<'s> {
 
     /// Runs this crate's own statements.
     pub(crate) fn internal(&self, sql: &str) -> Result<(), Failure> {
-        self.running.gate.enter(Mode::Internal);
+        self.running.authorizer.enter(Mode::Internal);
         self.connection.execute_batch(sql).map_err(|error| self.failure(&error))
     }
 
@@ -145,22 +145,22 @@ impl<'s> Session<'s> {
         parameters: impl Params,
         row: impl FnMut(&Row<'_>) -> rusqlite::Result<R>,
     ) -> Result<Vec<R>, Failure> {
-        self.running.gate.enter(Mode::Internal);
+        self.running.authorizer.enter(Mode::Internal);
         let rows = || self.connection.prepare(sql)?.query_map(parameters, row)?.collect::<rusqlite::Result<Vec<R>>>();
         rows().map_err(|error| self.failure(&error))
     }
 
     pub(crate) fn failure(&self, error: &Error) -> Failure {
-        trouble::failure(error, self.running, self.limits)
+        errors::failure(error, self.running, self.limits)
     }
 
     /// Runs the statement if it switches foreign keys on or off. Returns whether it did. SQLite already switches them when it compiles the
     /// statement.
     fn switch_foreign_keys(&self, statement: &Statement, mode: Mode) -> Result<bool, Failure> {
-        self.running.gate.enter(mode);
-        self.running.gate.next_statement();
+        self.running.authorizer.enter(mode);
+        self.running.authorizer.next_statement();
         let compiled = self.connection.prepare(&statement.sql);
-        let switched = self.running.gate.noticed().switches_foreign_keys;
+        let switched = self.running.authorizer.noticed().switches_foreign_keys;
         if switched {
             self.foreign_keys_switched.set(true);
             compiled.map_err(|error| match error {
@@ -174,7 +174,7 @@ impl<'s> Session<'s> {
     }
 
     fn one(&self, statement: &Statement, read_only: bool) -> Result<ResultSet, Failure> {
-        self.running.gate.next_statement();
+        self.running.authorizer.next_statement();
         let compiled = self.connection.prepare_cached(&statement.sql);
         let mut compiled = compiled.map_err(|error| match error {
             Error::MultipleStatement => {
@@ -186,7 +186,7 @@ impl<'s> Session<'s> {
         let outcome =
             self.bind(&mut compiled, &statement.parameters).and_then(|()| self.step(&mut compiled, read_only));
         // Do not cache a pragma, since it may take effect when it is compiled, not when it runs.
-        if self.running.gate.noticed().pragma || outcome.is_err() {
+        if self.running.authorizer.noticed().pragma || outcome.is_err() {
             compiled.discard();
         }
         outcome
@@ -217,7 +217,7 @@ impl<'s> Session<'s> {
     ) -> Result<(), Failure> {
         let mut batch = Batch::new(self.connection, sql);
         loop {
-            self.running.gate.next_statement();
+            self.running.authorizer.next_statement();
             let Some(mut statement) = batch.next().map_err(|error| self.failure(&error))? else { return Ok(()) };
             act(&mut statement)?;
         }
@@ -318,7 +318,7 @@ impl<'s> Session<'s> {
         if !self.types_as_written {
             return Ok(columns);
         }
-        let mode = self.running.gate.mode();
+        let mode = self.running.authorizer.mode();
         let sql = "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ?1 COLLATE NOCASE";
         let mut texts: HashMap<String, Vec<String>> = HashMap::new();
         for (column, origin) in columns.iter_mut().zip(statement.columns_with_metadata()) {
@@ -335,7 +335,7 @@ impl<'s> Session<'s> {
                 column.declared_type = Some(written);
             }
         }
-        self.running.gate.enter(mode);
+        self.running.authorizer.enter(mode);
         Ok(columns)
     }
 

@@ -5,7 +5,8 @@ use std::sync::OnceLock;
 use cirrus_proto::Failure;
 use rusqlite::{Connection, ffi};
 
-use crate::{memory, vfs};
+use crate::limits::memory;
+use crate::sqlite::vfs;
 
 /// Sets up SQLite. Must be called before anything else in the process uses SQLite; further calls do nothing. Fails with `INTERNAL` if
 /// SQLite was already used, or was compiled without the options in `.cargo/config.toml`.

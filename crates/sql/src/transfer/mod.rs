@@ -1,5 +1,7 @@
 //! Exports databases as files for SQLite's own tools, and imports such files.
 
+mod conversion;
+
 use std::fmt;
 use std::ops::ControlFlow;
 
@@ -10,11 +12,12 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
-use crate::conversion::convert;
-use crate::keys::{entry_key, page_key, page_prefix};
-use crate::running::{Committed, Reads};
-use crate::stored::{Changes, entry, live_entry, new_generation, not_found};
-use crate::{DatabaseId, Databases, page};
+use self::conversion::convert;
+use crate::sqlite::running::{Committed, Reads};
+use crate::storage::keys::{entry_key, page_key, page_prefix};
+use crate::storage::page;
+use crate::storage::stored::{Changes, entry, live_entry, new_generation, not_found};
+use crate::{DatabaseId, Databases};
 
 /// The first bytes of a SQLite file.
 const MAGIC: &[u8; 16] = b"SQLite format 3\0";

@@ -11,10 +11,10 @@ use cirrus_engine::{Transaction, View, Visit};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Table;
 
-use crate::budget::Budget;
-use crate::file::File;
-use crate::gate::Gate;
-use crate::spent::Spent;
+use crate::limits::budget::Budget;
+use crate::limits::spent::Spent;
+use crate::sqlite::authorizer::Authorizer;
+use crate::sqlite::file::File;
 
 /// A source of stored databases.
 pub(crate) trait Reads {
@@ -52,7 +52,7 @@ pub(crate) struct Running<'a> {
     pub(crate) reads: &'a dyn Reads,
     pub(crate) file: RefCell<File>,
     pub(crate) budget: Budget<'a>,
-    pub(crate) gate: Gate,
+    pub(crate) authorizer: Authorizer,
     /// The time that `datetime('now')` returns, in Unix milliseconds.
     pub(crate) now_ms: u64,
     /// Resources used so far. They count even if the request fails.
@@ -66,7 +66,7 @@ impl<'a> Running<'a> {
             reads: &Nothing,
             file: File::Image(image).into(),
             budget,
-            gate: Gate::new(),
+            authorizer: Authorizer::new(),
             now_ms: 0,
             spent: Cell::default(),
         }

@@ -7,10 +7,10 @@ use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
 use crate::DatabaseId;
-use crate::file::Written;
-use crate::keys::{entry_key, page_key, page_prefix};
-use crate::page;
-use crate::running::Reads;
+use crate::sqlite::file::Written;
+use crate::sqlite::running::Reads;
+use crate::storage::keys::{entry_key, page_key, page_prefix};
+use crate::storage::page;
 
 /// What a request has changed in the stored database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

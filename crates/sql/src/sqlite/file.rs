@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use cirrus_proto::Failure;
 
-use crate::keys::page_key;
-use crate::page;
-use crate::running::Reads;
+use crate::sqlite::running::Reads;
+use crate::storage::keys::page_key;
+use crate::storage::page;
 
 /// The file that SQLite reads and writes during a request.
 #[derive(Debug)]

@@ -55,7 +55,7 @@ pub(crate) enum Mode {
 
 /// Decides which actions the statements of one request may perform.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub(crate) struct Authorizer {
     mode: Cell<Mode>,
     /// The reason why the last action was refused, since SQLite itself would only report "not authorized".
     refused: RefCell<Option<String>>,
@@ -75,9 +75,9 @@ pub(crate) struct Noticed {
     pub(crate) temporary: bool,
 }
 
-impl Gate {
-    pub(crate) fn new() -> Gate {
-        Gate {
+impl Authorizer {
+    pub(crate) fn new() -> Authorizer {
+        Authorizer {
             mode: Cell::new(Mode::Internal),
             refused: RefCell::new(None),
             before_transaction: Cell::new(true),
@@ -112,16 +112,16 @@ impl Gate {
         self.refused.take()
     }
 
-    pub(crate) fn decide(&self, asked: &AuthContext<'_>) -> Authorization {
+    pub(crate) fn decide(&self, context: &AuthContext<'_>) -> Authorization {
         // `CREATE TABLE temp.t` is announced like any other table, except for the database's name.
-        if asked.database_name == Some("temp") && matches!(asked.action, AuthAction::Insert { .. }) {
+        if context.database_name == Some("temp") && matches!(context.action, AuthAction::Insert { .. }) {
             self.noticed.set(Noticed { temporary: true, ..self.noticed.get() });
         }
         let refused = match self.mode.get() {
             Mode::Internal => None,
-            Mode::Client { read_only } => self.check(&asked.action, read_only),
-            Mode::Migration => self.check(&asked.action, false),
-            Mode::Ddl => check_ddl(&asked.action).or_else(|| self.check(&asked.action, false)),
+            Mode::Client { read_only } => self.check(&context.action, read_only),
+            Mode::Migration => self.check(&context.action, false),
+            Mode::Ddl => check_ddl(&context.action).or_else(|| self.check(&context.action, false)),
         };
         match refused {
             None => Authorization::Allow,

@@ -7,14 +7,14 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
 use rusqlite::{Connection, MAIN_DB};
 
-use crate::budget::Budget;
-use crate::connection::{Purpose, open};
-use crate::memory::Allowance;
-use crate::running::{Running, run};
+use crate::limits::budget::Budget;
+use crate::limits::memory::Allowance;
 use crate::schema::quoted;
-use crate::session::Session;
-use crate::stored::new_generation;
-use crate::trouble;
+use crate::sqlite::connection::{Purpose, open};
+use crate::sqlite::errors;
+use crate::sqlite::running::{Running, run};
+use crate::sqlite::session::Session;
+use crate::storage::stored::new_generation;
 
 /// Returns the contents of `image`, whose pages have `page_bytes`, as a new file without deleted data.
 pub(crate) fn convert(image: Vec<u8>, page_bytes: usize, limits: &SqlLimits) -> Result<Vec<u8>, Failure> {
@@ -24,7 +24,7 @@ pub(crate) fn convert(image: Vec<u8>, page_bytes: usize, limits: &SqlLimits) -> 
     let _allowance = Allowance::begin(limits.memory_bytes + 4 * limits.database_bytes);
     run(&running, || {
         let connection = open(limits.page_bytes, Purpose::Import, limits)
-            .map_err(|error| trouble::failure(&error, &running, limits))?;
+            .map_err(|error| errors::failure(&error, &running, limits))?;
         let session = Session::new(&connection, &running, limits);
         check_integrity(&session)?;
         check_values(&session, limits)?;
