@@ -115,12 +115,7 @@ impl NodeClient {
 
     /// Calls the procedure "library.function", and returns its result.
     pub async fn call(&self, procedure: &str, key: &str, arguments: &[&str]) -> Result<Vec<u8>, Status> {
-        let request = CallRequest {
-            procedure: procedure.to_owned(),
-            key: key.to_owned().into(),
-            args: arguments.iter().map(|argument| argument.as_bytes().to_vec().into()).collect(),
-            ..Default::default()
-        };
+        let request = call_request(procedure, key, arguments);
         Ok(self.procedures.clone().call(request).await?.into_inner().result.to_vec())
     }
 
@@ -140,6 +135,16 @@ impl NodeClient {
             all.push(page);
         }
         Ok(all)
+    }
+}
+
+/// Creates a request that calls the procedure "library.function" with text arguments.
+pub fn call_request(procedure: &str, key: &str, arguments: &[&str]) -> CallRequest {
+    CallRequest {
+        procedure: procedure.to_owned(),
+        key: key.to_owned().into(),
+        args: arguments.iter().map(|argument| argument.as_bytes().to_vec().into()).collect(),
+        ..Default::default()
     }
 }
 

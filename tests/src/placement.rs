@@ -8,13 +8,13 @@ use cirrus_proto::v1::{ChangeSettingsRequest, NodeStatus, ScanRequest, Setting, 
 /// Changes a setting of the cluster.
 pub async fn set(client: &Client, name: &str, value: u64) -> Result<()> {
     let change = Some(Change::Set(Setting { name: name.to_owned(), value }));
-    client.change_settings(ChangeSettingsRequest { change }).await?;
+    client.admin().change_settings(ChangeSettingsRequest { change }).await?;
     Ok(())
 }
 
 /// Checks that nothing moves, and that every shard has all its replicas on these nodes. Returns the status of the whole cluster.
 pub async fn check_replicated(client: &Client, node_ids: &[u64]) -> Result<StatusResponse> {
-    let plan = client.get_plan().await?.plan.context("no plan")?;
+    let plan = client.admin().get_plan().await?.plan.context("no plan")?;
     ensure!(
         plan.moves.is_empty() && !plan.incomplete && node_ids.iter().all(|id| plan.nodes.contains_key(id)),
         "{plan:?}"
@@ -36,7 +36,7 @@ pub async fn check_even(client: &Client, node_ids: &[u64]) -> Result<StatusRespo
         for other in &nodes {
             ensure!(node.replicas <= other.replicas + 1 && node.leaders <= other.leaders + 1, "{node:?} and {other:?}");
         }
-        let own = client.status_of(&node.address).await?;
+        let own = client.admin().status_of(&node.address).await?;
         let held = own.shards.iter().skip(1).filter(|shard| shard.role != "none").count();
         ensure!(held == node.replicas as usize && own.not_ready.is_empty(), "{own:?}");
     }
@@ -44,14 +44,14 @@ pub async fn check_even(client: &Client, node_ids: &[u64]) -> Result<StatusRespo
 }
 
 async fn whole_status(client: &Client) -> Result<StatusResponse> {
-    let known = client.status().await?;
+    let known = client.admin().status().await?;
     let address = &known.node(known.answering_node_id).context("the node is not in the cluster")?.address;
-    Ok(client.status_in(address, StatusScope::Cluster).await?)
+    Ok(client.admin().status_in(address, StatusScope::Cluster).await?)
 }
 
 /// Checks that the cluster has this many data shards, and that they have deleted their leftovers.
 pub async fn check_split(client: &Client, shard_count: u32) -> Result<()> {
-    let plan = client.get_plan().await?.plan.context("no plan")?;
+    let plan = client.admin().get_plan().await?.plan.context("no plan")?;
     ensure!(plan.shard_count == shard_count && plan.splits.is_empty() && !plan.incomplete, "{plan:?}");
     let shards = whole_status(client).await?.shards;
     ensure!(shards.len() > shard_count as usize && !shards.iter().any(|shard| shard.has_leftovers), "{shards:?}");
@@ -60,6 +60,6 @@ pub async fn check_split(client: &Client, shard_count: u32) -> Result<()> {
 
 /// Returns the keys with a prefix, from all shards.
 pub async fn scanned_keys(client: &Client, prefix: &'static str) -> Result<Vec<String>> {
-    let pairs = client.scan(ScanRequest { prefix: prefix.into(), keys_only: true, ..Default::default() });
+    let pairs = client.raw().scan(ScanRequest { prefix: prefix.into(), keys_only: true, ..Default::default() });
     Ok(pairs.collect().await?.iter().map(|pair| String::from_utf8_lossy(&pair.key).into_owned()).collect())
 }

@@ -10,7 +10,7 @@ use crate::wait::eventually;
 /// Compares the replicas of these shards, or of all if the list is empty.
 pub async fn verify(client: &Client, shard_ids: Vec<u32>) -> Result<Vec<VerifyResponse>> {
     let mut shards = Vec::new();
-    client.verify(VerifyRequest { shard_ids, bytes_per_second: 0 }, |shard| shards.push(shard)).await?;
+    client.admin().verify(VerifyRequest { shard_ids, bytes_per_second: 0 }, |shard| shards.push(shard)).await?;
     Ok(shards)
 }
 

@@ -29,6 +29,11 @@ pub fn named(sql: &str, parameters: impl IntoIterator<Item = (&'static str, SqlC
     }
 }
 
+/// Creates a request that runs statements on a database.
+pub fn execute_request(database: SqlDatabase, statements: Vec<SqlStatement>) -> SqlExecuteRequest {
+    SqlExecuteRequest { database: Some(database), statements, request_id: None }
+}
+
 fn cell(kind: sql_cell::Kind) -> SqlCell {
     SqlCell { kind: Some(kind) }
 }

@@ -24,7 +24,7 @@ impl SteadyLoad {
     /// Starts the clients, and lets them work undisturbed for a moment.
     pub async fn start(cluster: &TestCluster) -> Result<SteadyLoad> {
         let client = cluster.client(true).await?;
-        client.upload_library("counter", COUNTER_LIBRARY).await?;
+        client.admin().upload_library("counter", COUNTER_LIBRARY).await?;
         let keys: Vec<String> = (0..size(64, 256)).map(|number| format!("key-{number}")).collect();
         // The pause leaves the processors to other tests. `CIRRUS_TEST_PAUSE_MS` changes it, for measurements.
         let pause = Duration::from_millis(std::env::var("CIRRUS_TEST_PAUSE_MS").map_or(Ok(150), |text| text.parse())?);

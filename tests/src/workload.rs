@@ -319,30 +319,31 @@ async fn perform_by_client(
             if method == Method::Lease {
                 request.set_consistency(ReadConsistency::Lease);
             }
-            let found = client.get_with(request).await?;
+            let found = client.raw().send(request).await?;
             Outcome::Value(value_of(found.found, &found.value))
         }
         Operation::Put(value) => {
             client
-                .put_with(PutRequest { key: key_bytes, value: value.to_string().into(), ..PutRequest::default() })
+                .raw()
+                .send(PutRequest { key: key_bytes, value: value.to_string().into(), ..PutRequest::default() })
                 .await?;
             Outcome::Stored
         }
         Operation::Delete => Outcome::Deleted(
-            client.delete_with(DeleteRequest { key: key_bytes, ..DeleteRequest::default() }).await?.deleted,
+            client.raw().send(DeleteRequest { key: key_bytes, ..DeleteRequest::default() }).await?.deleted,
         ),
         Operation::Add(delta) if method == Method::Call => {
             let args = vec![delta.to_string().into()];
             let procedure = COUNTER_PROCEDURE.to_owned();
             let called =
-                client.call_with(CallRequest { procedure, key: key_bytes, args, ..Default::default() }).await?;
+                client.raw().send(CallRequest { procedure, key: key_bytes, args, ..Default::default() }).await?;
             Outcome::Sum(number(&called.result))
         }
         Operation::Add(delta) => {
             let request = IncrementRequest { key: key_bytes, delta, ..IncrementRequest::default() };
-            Outcome::Sum(client.increment_with(request).await?.value)
+            Outcome::Sum(client.raw().send(request).await?.value)
         }
-        Operation::Cas { expected, new } => swap_outcome(&client.transact(swap_request(key, expected, new)).await?),
+        Operation::Cas { expected, new } => swap_outcome(&client.raw().send(swap_request(key, expected, new)).await?),
     })
 }
 

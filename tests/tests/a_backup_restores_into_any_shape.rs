@@ -8,7 +8,7 @@ use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::check_replicated;
 use cirrus_tests::replicas::verify;
-use cirrus_tests::sql::{database, integer, statement};
+use cirrus_tests::sql::{database, execute_request, integer, statement};
 use cirrus_tests::tier::{seeded, size};
 use cirrus_tests::wait::eventually;
 use cirrus_tests::writers::Writers;
@@ -18,12 +18,12 @@ use rand::Rng as _;
 pub(crate) async fn fill(cluster: &TestCluster, client: &Client) -> Result<()> {
     let cirrus = cluster.command_line();
     for version in 1..=3 {
-        client.upload_library("base", format!("return {{ number = function() return {version} end }}")).await?;
+        client.admin().upload_library("base", format!("return {{ number = function() return {version} end }}")).await?;
     }
-    client.delete_library("base", 1).await?;
+    client.admin().delete_library("base", 1).await?;
     let source = "local old, new = require('base@2'), require('base')
                   return { sum = function(key) return old.number() + new.number() end }";
-    client.upload_library("above", source).await?;
+    client.admin().upload_library("above", source).await?;
     cirrus.succeeds(&["proc", "activate", "base@2", "--canary", "10"]).await?;
     cirrus.succeeds(&["proc", "limit", "above", "--concurrency", "3"]).await?;
     cirrus.succeeds(&["proc", "schedule", "above.sum", "--key", "sum", "--every", "1h"]).await?;
@@ -33,12 +33,12 @@ pub(crate) async fn fill(cluster: &TestCluster, client: &Client) -> Result<()> {
     cirrus
         .succeeds(&["sql", "schema", "set", "notes", ddl, "--migration-on-new", &migration.to_string_lossy()])
         .await?;
-    client.put_sphivedb_settings(3, 9).await?;
+    client.admin().put_sphivedb_settings(3, 9).await?;
     for number in 0..40 {
         let insert = statement("INSERT INTO notes VALUES (?)", [integer(number)]);
-        client.execute_sql(database(&format!("user{number}"), "notes"), vec![insert]).await?;
+        client.raw().send(execute_request(database(&format!("user{number}"), "notes"), vec![insert])).await?;
         let (key, value) = (vec![0xff, number as u8].into(), vec![number as u8; 3000].into());
-        client.put_with(PutRequest { key, value, flags: 7, ..Default::default() }).await?;
+        client.raw().send(PutRequest { key, value, flags: 7, ..Default::default() }).await?;
     }
     Ok(())
 }
@@ -47,7 +47,7 @@ pub(crate) async fn fill(cluster: &TestCluster, client: &Client) -> Result<()> {
 async fn from_3_nodes_into_5_with_more_shards() -> TestResult {
     let (mut old, client) = TestCluster::with_shape(3, size(2, 8)).await?;
     fill(&old, &client).await?;
-    client.put_with(PutRequest { key: "expiring".into(), ttl_ms: 3_600_000, ..Default::default() }).await?;
+    client.raw().send(PutRequest { key: "expiring".into(), ttl_ms: 3_600_000, ..Default::default() }).await?;
     let sent_at_ms = moment().await?;
     let once = |number: u64| IncrementRequest {
         key: format!("once{number}").into(),
@@ -56,7 +56,7 @@ async fn from_3_nodes_into_5_with_more_shards() -> TestResult {
         ..Default::default()
     };
     for number in 1..=10 {
-        client.increment_with(once(number)).await?;
+        client.raw().send(once(number)).await?;
     }
     let writing = client.clone();
     let writers = Writers::start(4, move |_, number| {
@@ -68,9 +68,9 @@ async fn from_3_nodes_into_5_with_more_shards() -> TestResult {
     writers.wait_for(100).await?;
     writers.end().await?;
     for number in 11..=20 {
-        client.increment_with(once(number)).await?;
+        client.raw().send(once(number)).await?;
     }
-    let highest = client.put("deleted", "").await?.version;
+    let highest = client.put("deleted", "").await?;
     client.delete("deleted").await?;
     wait_archived(&old).await?;
     let contents = old.contents().await?;
@@ -81,10 +81,10 @@ async fn from_3_nodes_into_5_with_more_shards() -> TestResult {
     assert_eq!(origin["backup_number"], 1);
     assert_eq!(new.contents().await?, contents);
     for number in 1..=20 {
-        assert_eq!(client.increment_with(once(number)).await?.value, 1, "request {number} has taken effect twice");
+        assert_eq!(client.raw().send(once(number)).await?.value, 1, "request {number} has taken effect twice");
     }
     assert_eq!(new.contents().await?, contents);
-    assert!(client.put("deleted", "").await?.version > highest);
+    assert!(client.put("deleted", "").await? > highest);
     assert_eq!(new.command_line().succeeds(&["proc", "call", "above.sum", "--key", "any"]).await?, "5\n");
     assert!(new.command_line().fails(&["restore", &url]).await?.contains("this cluster has keys"));
     assert!(new.command_line().fails(&["backup", "create", &url]).await?.contains("has the backups of cluster"));
@@ -205,12 +205,12 @@ async fn an_export_has_everything() -> TestResult {
     // In a cluster with other code under the same numbers, the import must not activate that code.
     let (other, client) = TestCluster::with_shape(1, 1).await?;
     for _ in 1..=4 {
-        client.upload_library("base", "return { number = function() return 0 end }").await?;
+        client.admin().upload_library("base", "return { number = function() return 0 end }").await?;
     }
     for flag in ["--if-absent", "--keep-going"] {
         other.command_line().run_with_input(&["import", "json", "-", flag], &export).await?;
         assert_eq!(
-            client.list_library_versions("base").await?.activation.unwrap_or_default().active_version,
+            client.admin().list_library_versions("base").await?.activation.unwrap_or_default().active_version,
             4,
             "{flag}"
         );

@@ -32,14 +32,14 @@ async fn call(client: &Client, procedure: &str, key: &str, values: Vec<LuaValue>
         typed_result: true,
         ..Default::default()
     };
-    client.call_with(request).await?;
+    client.raw().send(request).await?;
     Ok(())
 }
 
 /// Delivers each waiting message twice, by calling the procedure that it names. In practice, this happens if the program that delivers
 /// messages dies before it deletes a delivered one. Returns the number of messages.
 async fn deliver(client: &Client) -> Result<usize> {
-    let waiting = client.scan(ScanRequest { prefix: "outbox:".into(), ..Default::default() });
+    let waiting = client.raw().scan(ScanRequest { prefix: "outbox:".into(), ..Default::default() });
     let waiting: Vec<_> = waiting.try_collect().await?;
     for pair in &waiting {
         let message: Value = serde_json::from_slice(&pair.value)?;
@@ -59,14 +59,14 @@ async fn deliver(client: &Client) -> Result<usize> {
 async fn though_its_messages_arrive_twice() -> TestResult {
     let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 8, ..Default::default() }).await?;
     let client = cluster.client(true).await?;
-    client.upload_library("outbox", read("crates/procedures/src/shipped/outbox.luau")?).await?;
-    client.upload_library("orders", example()?).await?;
+    client.admin().upload_library("outbox", read("crates/procedures/src/shipped/outbox.luau")?).await?;
+    client.admin().upload_library("orders", example()?).await?;
     client.put("shoes", "5").await?;
     for (customer, order, pieces) in [("ada", "o1", 3), ("bob", "o2", 4), ("eve", "o3", 2)] {
         call(&client, "orders.place", customer, vec![order.into(), "shoes".into(), pieces.into()]).await?;
     }
     assert_eq!((deliver(&client).await?, deliver(&client).await?, deliver(&client).await?), (3, 3, 0));
-    let value = async |key: &str| anyhow::Ok(String::from_utf8(client.get(key.to_owned()).await?.value.to_vec())?);
+    let value = async |key: &str| anyhow::Ok(String::from_utf8(client.get(key).await?.unwrap_or_default().to_vec())?);
     let mut sold = 0;
     for (order, pieces) in [("{ada}:o1", 3), ("{bob}:o2", 4), ("{eve}:o3", 2)] {
         match &*value(order).await? {

@@ -34,8 +34,8 @@ async fn deploy(cluster: &TestCluster, directory: &Path, more: &[&str]) -> Resul
 async fn state(cluster: &TestCluster) -> Result<Vec<(String, u64, Vec<u64>)>> {
     let client = cluster.client(true).await?;
     let mut state = Vec::new();
-    for library in client.list_libraries().await? {
-        let listed = client.list_library_versions(&library.name).await?;
+    for library in client.admin().list_libraries().await? {
+        let listed = client.admin().list_library_versions(&library.name).await?;
         let stored = listed.versions.iter().map(|version| version.version).collect();
         state.push((library.name, listed.activation.unwrap().active_version, stored));
     }
@@ -102,7 +102,7 @@ async fn a_deployment_that_fails_midway_leaves_all_as_it_was() -> TestResult {
 async fn tests_decide_and_libraries_of_the_cluster_are_found() -> TestResult {
     let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 2, ..Default::default() }).await?;
     let client = cluster.client(true).await?;
-    client.upload_library("money", "function cents(n) return n * 100 end".as_bytes()).await?;
+    client.admin().upload_library("money", "function cents(n) return n * 100 end".as_bytes()).await?;
     let directory = cluster.directory()?.join("shop");
     std::fs::create_dir(&directory)?;
     let write = |name: &str, text: &str| std::fs::write(directory.join(name), text).unwrap();
@@ -125,7 +125,7 @@ async fn tests_decide_and_libraries_of_the_cluster_are_found() -> TestResult {
     assert_eq!((code, report["outcome"].as_str()), (0, Some("unchanged")), "{report}");
 
     // An unchanged library is deployed again if another version of a library that it requires has been activated.
-    client.upload_library("money", "function cents(n) return n * 1000 end".as_bytes()).await?;
+    client.admin().upload_library("money", "function cents(n) return n * 1000 end".as_bytes()).await?;
     let (code, report) = deploy(&cluster, &directory, &["--skip-tests"]).await?;
     assert_eq!((code, &report["libraries"][0]["version"]), (0, &Value::from(2)), "{report}");
     let (_, output, _) = cirrus(&cluster, &["proc", "call", "till.take", "--key", "k", "1"]).await?;
@@ -150,7 +150,7 @@ async fn schemas_are_tested_and_deployed_with_the_libraries_that_use_them() -> T
 
     let (code, planned) = deploy(&cluster, &directory, &["--dry-run"]).await?;
     assert_eq!((code, &planned["schemas"][0]["changed"]), (0, &Value::from(true)), "{planned}");
-    assert!(cluster.client(true).await?.list_schemas().await?.is_empty(), "a dry run stored a schema");
+    assert!(cluster.client(true).await?.admin().list_schemas().await?.is_empty(), "a dry run stored a schema");
     let (code, report) = deploy(&cluster, &directory, &[]).await?;
     assert_eq!((code, report["outcome"].as_str()), (0, Some("deployed")), "{report}");
     let counted = cirrus(&cluster, &["proc", "call", "orders.count", "--key", "ada"]).await?;
@@ -160,6 +160,6 @@ async fn schemas_are_tested_and_deployed_with_the_libraries_that_use_them() -> T
     assert_eq!(deploy(&cluster, &directory, &[]).await?.1["outcome"], "unchanged");
     write("schemas/orders.sql", "CREATE TABLE item (name TEXT, pieces INTEGER, colour TEXT);");
     assert_eq!(deploy(&cluster, &directory, &[]).await?.1["outcome"], "deployed");
-    assert_eq!(cluster.client(true).await?.get_schema("orders").await?.version, 2);
+    assert_eq!(cluster.client(true).await?.admin().get_schema("orders").await?.version, 2);
     Ok(())
 }

@@ -39,7 +39,7 @@ async fn the_doctor_finds_damage_and_changes_nothing() -> TestResult {
     }
     assert!(cirrus.fails(&["doctor", "/"]).await?.contains("has no file IDENTITY"));
     cluster.restart(1).await?;
-    assert!(client.get("key7").await?.found);
+    assert!(client.get("key7").await?.is_some());
     Ok(())
 }
 
@@ -53,7 +53,7 @@ async fn one_survivor_of_three_goes_on_after_consent() -> TestResult {
     wait_archived(&cluster).await?;
     cluster.identical_replicas(vec![]).await?;
     let (cirrus, contents) = (cluster.command_line(), cluster.contents().await?);
-    let position = client.watch(Default::default()).next().await?.context("a message")?.position;
+    let position = client.raw().watch(Default::default()).next().await?.context("a message")?.position;
     assert!(cirrus.succeeds(&["recover"]).await?.contains("nothing to recover"));
     cluster.kill9(1).await?;
     cluster.kill9(3).await?;
@@ -70,7 +70,7 @@ async fn one_survivor_of_three_goes_on_after_consent() -> TestResult {
     cluster.start_again(1)?;
     cluster.kill9(2).await?;
     cluster.restart(2).await?;
-    assert_eq!(cluster.client(true).await?.get("key0").await?.value, "after");
+    assert_eq!(cluster.client(true).await?.get("key0").await?, Some("after".into()));
     eventually("the lost node gives up", async || {
         ensure!(!cluster.is_running(1)? || cluster.log_of(1)?.contains("removed"));
         Ok(())

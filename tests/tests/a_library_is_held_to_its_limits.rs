@@ -13,7 +13,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
-use cirrus_tests::node_client::{NodeClient, reason};
+use cirrus_tests::node_client::{NodeClient, call_request, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::wait::eventually;
@@ -162,7 +162,7 @@ async fn be_greedy(node: NodeClient, key: String, stop: Arc<AtomicBool>) -> Resu
 async fn be_modest(client: Client, stop: Arc<AtomicBool>) -> Result<usize> {
     let mut calls = 0;
     while !stop.load(Ordering::Relaxed) {
-        client.call("modest.count", format!("modest-{}", calls % 64), Vec::new()).await?;
+        client.raw().send(call_request("modest.count", &format!("modest-{}", calls % 64), &[])).await?;
         calls += 1;
     }
     Ok(calls)

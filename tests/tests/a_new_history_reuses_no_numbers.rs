@@ -9,6 +9,7 @@ use cirrus_proto::v1::{IncrementRequest, RequestId, TransactOperation, TransactR
 use cirrus_tests::backups::{moment, wait_archived};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::http::exchange;
+use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
 
 fn copy(from: &Path, to: &Path) -> Result<()> {
@@ -17,14 +18,14 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 }
 
 async fn position(client: &Client) -> Result<String> {
-    Ok(client.watch(Default::default()).next().await?.context("a message")?.position)
+    Ok(client.raw().watch(Default::default()).next().await?.context("a message")?.position)
 }
 
 /// Returns the last version.
 async fn write(client: &Client, value: &'static str, times: usize) -> Result<u64> {
     let mut version = 0;
     for _ in 0..times {
-        version = client.put("key", value).await?.version;
+        version = client.put("key", value).await?;
     }
     Ok(version)
 }
@@ -99,7 +100,7 @@ async fn a_stale_condition_fails_after_a_restore() -> TestResult {
     for _ in 0..2 {
         let (new, client) = TestCluster::with_shape(1, 2).await?;
         new.command_line().succeeds(&["restore", &url, "--at", &earlier]).await?;
-        assert_eq!(client.get("key").await?.version, restored);
+        assert_eq!(client.get_entry("key").await?.context("no value")?.version, restored);
         let version = write(&client, "somebody's", 3).await?;
         let put = async |version: u64| {
             let condition = format!("\"{version}\"");
@@ -109,8 +110,8 @@ async fn a_stale_condition_fails_after_a_restore() -> TestResult {
         };
         assert_eq!(put(stale).await?, 412);
         assert!(stale < version && version < 1 << 53, "{version} after {stale}");
-        client.upload_library("versions", "function of(key) return kv.version(key) end").await?;
-        assert_eq!(client.call("versions.of", "key", vec![]).await?.result, version.to_string());
+        client.admin().upload_library("versions", "function of(key) return kv.version(key) end").await?;
+        assert_eq!(client.raw().send(call_request("versions.of", "key", &[])).await?.result, version.to_string());
         assert_eq!(put(version).await?, 200);
         stale = version;
     }
@@ -137,7 +138,7 @@ async fn a_recovery_skips_the_versions_of_lost_writes() -> TestResult {
     cluster.kill9(2).await?;
     cluster.restart(2).await?;
     let client = cluster.client(true).await?;
-    assert_eq!(client.get("key").await?.value, "kept");
+    assert_eq!(client.get("key").await?, Some("kept".into()));
     assert!(write(&client, "new", 1).await? > lost);
     Ok(())
 }
@@ -151,7 +152,7 @@ async fn count_both(cluster: &TestCluster, sequence: u64) -> Result<Option<Reaso
     let request_id = Some(RequestId { client_id: "patient".into(), sequence, ..Default::default() });
     let request =
         TransactRequest { success: vec![increment("foo"), increment("bar")], request_id, ..Default::default() };
-    match cluster.client(true).await?.transact(request).await {
+    match cluster.client(true).await?.raw().send(request).await {
         Ok(_) => Ok(None),
         Err(error) => error.reason().map(Some).ok_or(error.into()),
     }
@@ -177,7 +178,7 @@ async fn a_retry_does_not_run_again_in_a_cluster_of_another_kind() -> TestResult
             assert_eq!(count_both(&new, 2).await?, (shards == 2).then_some(Reason::CrossShard), "{kind:?}");
             assert_eq!(count_both(&new, 1).await?, expected, "{kind:?}");
             assert_eq!(
-                new.client(true).await?.get("foo").await?.value,
+                new.client(true).await?.get("foo").await?.unwrap_or_default(),
                 if shards == 2 { "1" } else { "2" },
                 "{kind:?}"
             );

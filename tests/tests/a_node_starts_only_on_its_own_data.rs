@@ -187,7 +187,7 @@ async fn copies_of_all_stopped_nodes_restore_the_cluster() -> TestResult {
         }
         cluster.start_all().await?;
     }
-    assert_eq!(cluster.client(true).await?.get("key").await?.value, "in the copies");
+    assert_eq!(cluster.client(true).await?.get("key").await?, Some("in the copies".into()));
     cluster.identical_replicas(vec![]).await?;
     Ok(())
 }

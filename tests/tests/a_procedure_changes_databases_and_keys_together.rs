@@ -11,7 +11,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
-use cirrus_tests::node_client::{NodeClient, reason};
+use cirrus_tests::node_client::{NodeClient, call_request, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::sql::{database, integer, open_exported, rows, single_integer, statement, text};
@@ -353,9 +353,13 @@ fn user(number: usize) -> String {
 /// Makes a transfer, either with the procedure or with an equivalent batch.
 async fn transfer(client: &Client, by_procedure: bool, user: &str, number: i64) -> Result<()> {
     if by_procedure {
-        client.call("bank.transfer", user.to_owned(), vec![number.to_string().into()]).await?;
+        client.raw().send(call_request("bank.transfer", user, &[&number.to_string()])).await?;
     } else {
-        let results = client.batch(transfer_batch(user, number)).await?.results;
+        let results = client
+            .raw()
+            .send(BatchRequest { operations: transfer_batch(user, number), request_id: None })
+            .await?
+            .results;
         ensure!(results.len() == 3, "{results:?}");
     }
     Ok(())
@@ -368,7 +372,7 @@ async fn once_while_leaders_are_killed() -> TestResult {
     // With request ids, a transfer that is sent again after the loss of a leader takes effect only once.
     let client = cluster.client(true).await?;
     for number in 0..DATABASES {
-        client.call("bank.open", user(number), vec![BALANCE.to_string().into()]).await?;
+        client.raw().send(call_request("bank.open", &user(number), &[&BALANCE.to_string()])).await?;
     }
     let writers = Writers::start(CLIENTS, {
         let client = client.clone();

@@ -47,6 +47,6 @@ pub(crate) async fn counts_through_a_failover(mut command: Command) -> TestResul
     assert!(counter.wait().await?.success(), "the program failed after {last} increments");
     assert_eq!(last, COUNTS);
     let stored = cluster.client(true).await?.get(key).await?;
-    assert_eq!(stored.value, COUNTS.to_string().as_bytes());
+    assert_eq!(stored, Some(COUNTS.to_string().into()));
     Ok(())
 }

@@ -75,7 +75,7 @@ async fn scans_see_all_shards_in_key_order() -> TestResult {
     assert!(pairs(&nodes[0].scan(nothing).await?).is_empty());
 
     let client = cluster.client(true).await?;
-    let collected = client.scan(all).collect().await?;
+    let collected = client.raw().scan(all).collect().await?;
     assert_eq!(collected.len(), KEYS as usize);
 
     // A scan does not see a key that was deleted before it began.

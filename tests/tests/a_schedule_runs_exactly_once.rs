@@ -57,7 +57,7 @@ fn schedule(name: &str, procedure: &str, key: &str, missed_ticks: MissedTicks) -
 
 /// Returns a schedule with its progress. Fails if the schedule's shard does not report the progress.
 async fn listed(client: &Client, name: &str) -> Result<ScheduleStatus> {
-    let answer = client.list_schedules().await?;
+    let answer = client.admin().list_schedules().await?;
     let named = |status: &ScheduleStatus| status.schedule.as_ref().is_some_and(|schedule| schedule.name == name);
     let status = answer.schedules.into_iter().find(named).with_context(|| format!("{name} is not listed"))?;
     ensure!(status.progress.is_some(), "its shard, {}, does not answer", status.shard_id);
@@ -77,7 +77,9 @@ async fn runs(client: &Client, name: &str, at_least: u64) -> Result<ScheduleStat
 
 /// Returns the ticks that the procedure recorded, in order, and the number of its runs.
 async fn ticks(client: &Client, key: &str) -> Result<(Vec<u64>, u64)> {
-    let text = async |key: String| -> Result<String> { Ok(String::from_utf8(client.get(key).await?.value.to_vec())?) };
+    let text = async |key: String| -> Result<String> {
+        Ok(String::from_utf8(client.get(key).await?.unwrap_or_default().to_vec())?)
+    };
     let written = text(format!("{{{key}}}ticks")).await?;
     let count = text(format!("{{{key}}}count")).await?;
     let written: Result<Vec<u64>, _> = written.split_whitespace().map(str::parse).collect();
@@ -111,12 +113,12 @@ async fn ask_for_turns(endpoints: Vec<String>, shard_id: u32, names: Vec<String>
 async fn whatever_happens_to_leaders() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions { shards: 2, ..ClusterOptions::default() }).await?;
     let client = cluster.client(true).await?;
-    client.upload_library("ticks", LIBRARY).await?;
+    client.admin().upload_library("ticks", LIBRARY).await?;
     let shard_id = cluster.shard_of("caught-up").await?;
     let skipping = keys_of_shard(&cluster.status().await?, shard_id, "skipping", 1).remove(0);
     let keys = [("all", "caught-up", MissedTicks::CatchUp), ("newest", skipping.as_str(), MissedTicks::Skip)];
     for (name, key, missed_ticks) in keys {
-        let created = client.schedule_procedure(schedule(name, "ticks.count", key, missed_ticks)).await?;
+        let created = client.admin().schedule_procedure(schedule(name, "ticks.count", key, missed_ticks)).await?;
         assert!(created.created);
     }
     let names = vec!["all".to_owned(), "newest".to_owned()];
@@ -161,7 +163,7 @@ async fn whatever_happens_to_leaders() -> TestResult {
     asking.abort();
 
     // Every tick ran once, in order.
-    let ended = client.delete_schedule("all").await?;
+    let ended = client.admin().delete_schedule("all").await?;
     assert!(ended.deleted);
     let progress = ended.progress.context("how far it got")?;
     let (all, all_count) = ticks(&client, "caught-up").await?;
@@ -174,10 +176,10 @@ async fn whatever_happens_to_leaders() -> TestResult {
     runs(&client, "newest", other.runs + 5).await?;
     assert_eq!(ticks(&client, "caught-up").await?, (all, all_count));
     assert!(listed(&client, "all").await.is_err());
-    assert!(!client.delete_schedule("all").await?.deleted);
+    assert!(!client.admin().delete_schedule("all").await?.deleted);
 
     // This schedule runs only the newest tick that is due. It skips some ticks, and runs none twice.
-    let progress = client.delete_schedule("newest").await?.progress.context("how far it got")?;
+    let progress = client.admin().delete_schedule("newest").await?.progress.context("how far it got")?;
     let (written, count) = ticks(&client, &skipping).await?;
     assert!(written.is_sorted_by(|earlier, later| earlier < later), "{written:?}");
     assert_eq!((written.len() as u64, progress.runs, progress.failures), (count, count, 0));
@@ -192,9 +194,9 @@ async fn whatever_happens_to_leaders() -> TestResult {
 async fn schedules_outlive_their_nodes_and_a_name_may_come_back() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions { shards: 2, ..ClusterOptions::default() }).await?;
     let client = cluster.client(true).await?;
-    client.upload_library("ticks", LIBRARY).await?;
+    client.admin().upload_library("ticks", LIBRARY).await?;
     let request = schedule("", "ticks.count", "k", MissedTicks::CatchUp);
-    let created = client.schedule_procedure(request.clone()).await?.schedule.unwrap();
+    let created = client.admin().schedule_procedure(request.clone()).await?.schedule.unwrap();
     assert_eq!(created.name, "ticks-count-k");
     runs(&client, &created.name, 3).await?;
 
@@ -213,7 +215,7 @@ async fn schedules_outlive_their_nodes_and_a_name_may_come_back() -> TestResult 
     }
 
     // An identical request changes nothing, a different one is refused, and the scheduled library cannot be deleted.
-    let again = client.schedule_procedure(request.clone()).await?;
+    let again = client.admin().schedule_procedure(request.clone()).await?;
     assert_eq!((again.created, again.schedule.as_ref()), (false, Some(&created)));
     let node = cluster.node(2)?;
     let other = ScheduleProcedureRequest { every_ms: 1000, name: created.name.clone(), ..request.clone() };
@@ -228,7 +230,7 @@ async fn schedules_outlive_their_nodes_and_a_name_may_come_back() -> TestResult 
     let scattered = ScheduleProcedureRequest { more_keys, ..request.clone() };
     let refused = node.procedures.clone().schedule_procedure(scattered).await.unwrap_err();
     assert_eq!(reason(&refused), Some(Reason::CrossShard), "{refused:?}");
-    let in_use = client.delete_library("ticks", 0).await.unwrap_err();
+    let in_use = client.admin().delete_library("ticks", 0).await.unwrap_err();
     assert_eq!(in_use.reason_name(), "LIBRARY_IN_USE");
 
     // Any node can delete a schedule. A new schedule with the same name begins at tick 1.
@@ -237,15 +239,15 @@ async fn schedules_outlive_their_nodes_and_a_name_may_come_back() -> TestResult 
     let ended = node.procedures.clone().delete_schedule(deleted).await?.into_inner();
     let (written, count) = ticks(&client, "k").await?;
     assert_eq!((written, ended.progress.unwrap().runs), ((1..=count).collect(), count), "none was lost");
-    let anew = client.schedule_procedure(request).await?.schedule.unwrap();
+    let anew = client.admin().schedule_procedure(request).await?.schedule.unwrap();
     assert!(anew.id > created.id);
     let status = runs(&client, &anew.name, 3).await?;
-    client.delete_schedule(&anew.name).await?;
+    client.admin().delete_schedule(&anew.name).await?;
     let (written, _) = ticks(&client, "k").await?;
     let of_both: Vec<u64> = (1..=count).chain(1..=written.len() as u64 - count).collect();
     assert_eq!(written, of_both);
     assert!(status.progress.unwrap().runs <= written.len() as u64 - count);
-    client.delete_library("ticks", 0).await?;
+    client.admin().delete_library("ticks", 0).await?;
     Ok(())
 }
 
@@ -254,8 +256,8 @@ async fn one_that_fails_says_why_and_goes_on() -> TestResult {
     let config = "[limits]\ncall_cpu_ms = 50\n".to_owned();
     let cluster = TestCluster::start(ClusterOptions { config, ..ClusterOptions::default() }).await?;
     let client = cluster.client(true).await?;
-    client.upload_library("ticks", LIBRARY).await?;
-    let created = client.schedule_procedure(schedule("fails", "ticks.fail", "f", MissedTicks::CatchUp)).await?;
+    client.admin().upload_library("ticks", LIBRARY).await?;
+    let created = client.admin().schedule_procedure(schedule("fails", "ticks.fail", "f", MissedTicks::CatchUp)).await?;
     let mut seen = BTreeSet::new();
     let status = eventually("it failed in both ways", async || {
         let status = listed(&client, "fails").await?;
@@ -271,7 +273,7 @@ async fn one_that_fails_says_why_and_goes_on() -> TestResult {
     .await?;
     let progress = status.progress.unwrap();
     assert_eq!(progress.failures, progress.runs);
-    assert!(!client.get("{f}written").await?.found, "a tick that fails leaves nothing");
+    assert!(client.get("{f}written").await?.is_none(), "a tick that fails leaves nothing");
     let leader = cluster.leader_of_shard(status.shard_id).await?;
     for metric in ["runs_total", "failures_total", "lateness_seconds_count"] {
         let name = format!("cirrus_schedule_{metric}");
@@ -281,7 +283,7 @@ async fn one_that_fails_says_why_and_goes_on() -> TestResult {
     // The next tick runs the new version.
     let mended = "---@procedure fail\n---@param tick string\n\
         function fail(key, tick) kv.put('{' .. key .. '}written', tick) return tick end";
-    client.upload_library("ticks", mended).await?;
+    client.admin().upload_library("ticks", mended).await?;
     let run = eventually("it succeeds", async || {
         let run = listed(&client, "fails").await?.progress.and_then(|progress| progress.last_run).context("a run")?;
         ensure!(run.failure.is_none(), "{run:?}");
@@ -289,9 +291,9 @@ async fn one_that_fails_says_why_and_goes_on() -> TestResult {
     })
     .await?;
     assert_eq!((run.library_version, run.result), (2, Some(run.tick.to_string().into())));
-    let ended = client.delete_schedule("fails").await?;
+    let ended = client.admin().delete_schedule("fails").await?;
     assert_eq!(ended.schedule, created.schedule);
-    let written = client.get("{f}written").await?.value;
+    let written = client.get("{f}written").await?.unwrap_or_default();
     assert_eq!(written, ended.progress.unwrap().last_run.unwrap().tick.to_string());
     Ok(())
 }

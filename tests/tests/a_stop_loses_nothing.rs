@@ -132,7 +132,7 @@ async fn a_rolling_restart_fails_no_request() -> TestResult {
         let made = writers.end().await?.count();
         let mut sum = 0;
         for key in 0..KEYS {
-            sum += client.increment(format!("{name}-{key}"), 0).await?.value;
+            sum += client.increment(format!("{name}-{key}"), 0).await?;
         }
         assert_eq!(sum, i64::try_from(made)?, "each write happened once");
     }

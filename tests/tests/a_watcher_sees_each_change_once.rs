@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
-use cirrus_client::{Changes, Client, Reason};
+use cirrus_client::raw::Changes;
+use cirrus_client::{Client, Reason};
 use cirrus_proto::v1::{Cause, PutRequest, WatchRequest};
 use cirrus_tests::backups::wait_archived;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
@@ -25,7 +26,7 @@ fn count(client: &Client) -> Writers {
 }
 
 fn watch(client: &Client, position: String, batch_size: u32) -> Changes {
-    client.watch(WatchRequest { prefix: "seen".into(), position, batch_size })
+    client.raw().watch(WatchRequest { prefix: "seen".into(), position, batch_size })
 }
 
 /// Reads until there were `total` changes, each of which must raise its counter by one. Returns the position.
@@ -131,7 +132,8 @@ async fn over_http_and_on_the_command_line() -> TestResult {
     assert_eq!(next(&mut lines, "content-type: ").await?, "text/event-stream");
     let position = next(&mut lines, "id: ").await?;
     client
-        .put_with(PutRequest { key: "seen".into(), value: "two\nlines".into(), ttl_ms: 200, ..Default::default() })
+        .raw()
+        .send(PutRequest { key: "seen".into(), value: "two\nlines".into(), ttl_ms: 200, ..Default::default() })
         .await?;
     let first: serde_json::Value = serde_json::from_str(&next(&mut lines, "data: ").await?)?;
     assert_eq!((&first["cause"], &first["keys"][0]["value"]), (&"put".into(), &"two\nlines".into()));
@@ -157,7 +159,7 @@ async fn watchers_that_do_not_read_hold_nobody_up() -> TestResult {
     cluster.begin_archive().await?;
     let mut stalled = Vec::new();
     for _ in 0..40 {
-        let mut changes = cluster.client(false).await?.watch(WatchRequest::default());
+        let mut changes = cluster.client(false).await?.raw().watch(WatchRequest::default());
         changes.next().await?;
         stalled.push(changes);
     }

@@ -24,7 +24,7 @@ async fn put(client: &Client, number: usize) -> anyhow::Result<()> {
 async fn assert_all_there(client: &Client, numbers: Vec<i64>) -> anyhow::Result<()> {
     for number in numbers {
         let found = client.get(format!("key{number}")).await?;
-        ensure!(found.found, "write {number} was acknowledged and is lost");
+        ensure!(found.is_some(), "write {number} was acknowledged and is lost");
     }
     Ok(())
 }
@@ -127,6 +127,6 @@ async fn data_that_a_shard_needs_is_not_given_up_while_a_disk_is_unmounted() -> 
     for (node_id, _) in disks {
         cluster.start_again(node_id)?;
     }
-    assert_eq!(client.get("key").await?.value, "kept");
+    assert_eq!(client.get("key").await?, Some("kept".into()));
     Ok(())
 }

@@ -57,7 +57,7 @@ async fn change(client: Client, library: String, done: Arc<AtomicUsize>, stop: A
                 let stage_only = round % 4 == 1;
                 let source = source(uploaded + 1).into_bytes().into();
                 let request = UploadLibraryRequest { name, source, stage_only, ..Default::default() };
-                let answer = client.upload_library_with(request).await.context("an upload")?;
+                let answer = client.admin().upload_library_with(request).await.context("an upload")?;
                 uploaded += 1;
                 assert_eq!(answer.library.unwrap().version, uploaded, "an upload that is repeated happens once");
                 let now = answer.activation.unwrap().active_version;
@@ -66,14 +66,21 @@ async fn change(client: Client, library: String, done: Arc<AtomicUsize>, stop: A
             }
             3 => {
                 let request = RollbackLibraryRequest { name, ..Default::default() };
-                let answer = client.rollback_library(request).await.context("a rollback")?;
+                let answer = client.admin().rollback_library(request).await.context("a rollback")?;
                 assert_eq!(answer.undone.unwrap().active_version, active, "no activation but this client's");
                 answer.activation.unwrap().active_version
             }
             _ => {
                 let version = if round % 4 == 2 { uploaded } else { 1 + round % uploaded };
                 let request = ActivateLibraryRequest { name, version, ..Default::default() };
-                client.activate_library(request).await.context("an activation")?.activation.unwrap().active_version
+                client
+                    .admin()
+                    .activate_library(request)
+                    .await
+                    .context("an activation")?
+                    .activation
+                    .unwrap()
+                    .active_version
             }
         };
         changes.push(Change { began, ended: Instant::now(), active });
@@ -95,7 +102,7 @@ async fn call(
         let began = Instant::now();
         let request =
             CallRequest { procedure: format!("{library}.run"), key: key.clone().into(), ..Default::default() };
-        let answer = client.call_with(request).await.context("a call")?;
+        let answer = client.raw().send(request).await.context("a call")?;
         let ended = Instant::now();
         let text = String::from_utf8(answer.result.to_vec())?;
         let (version, sum) = text.split_once(' ').context("version and sum")?;
@@ -126,7 +133,7 @@ async fn every_call_runs_what_was_active() -> TestResult {
         changers.spawn(async move { (library, changer.await) });
     }
     eventually("each library is there", async || {
-        let count = cluster.client(true).await?.list_libraries().await?.len();
+        let count = cluster.client(true).await?.admin().list_libraries().await?.len();
         ensure!(count == LIBRARIES, "{count} libraries");
         Ok(())
     })
@@ -173,7 +180,7 @@ async fn every_call_runs_what_was_active() -> TestResult {
         assert_eq!(sums[library], (1..=sums[library].len()).collect(), "every acknowledged call counted once");
         let value = cluster.node(1)?.value(&format!("key{library}")).await?;
         assert_eq!(value, Some(sums[library].len().to_string().into_bytes()));
-        let listed = cluster.client(true).await?.list_library_versions(format!("library{library}")).await?;
+        let listed = cluster.client(true).await?.admin().list_library_versions(format!("library{library}")).await?;
         let last = changes[library].last().context("a change")?;
         assert_eq!(listed.activation.unwrap().active_version, last.active, "what was acknowledged last stays");
     }

@@ -10,6 +10,7 @@ use cirrus_proto::internal::v1::{command, execute_request, execute_response, his
 use cirrus_proto::v1::PutRequest;
 use cirrus_tests::backups::{files_below, moment, wait_archived};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
 
@@ -33,8 +34,10 @@ fn files_with(directory: &Path, text: &str) -> Result<usize> {
 
 async fn fill(cluster: &TestCluster) -> Result<String> {
     let client = cluster.client(true).await?;
-    client.upload_library("notes", LIBRARY).await?;
-    let note = async |user: &str| client.call("notes.note", format!("{{{user}}}"), vec![marker(user).into()]).await;
+    client.admin().upload_library("notes", LIBRARY).await?;
+    let note = async |user: &str| {
+        client.raw().send(call_request("notes.note", &format!("{{{user}}}"), &[&marker(user)])).await
+    };
     tokio::try_join!(note("ada"), note("bob"))?;
     let url = cluster.begin_archive().await?;
     tokio::try_join!(note("ada"), note("bob"))?;
@@ -161,7 +164,7 @@ async fn no_shard_keeps_the_names_after_splits() -> TestResult {
     }
     for user in ["ada", "bob"] {
         let key = format!("{{{user}}}.diagnosis").into();
-        client.put_with(PutRequest { key, ttl_ms: 3_600_000, ..Default::default() }).await?;
+        client.raw().send(PutRequest { key, ttl_ms: 3_600_000, ..Default::default() }).await?;
         cirrus.json(&["sql", "exec", &format!("{user}/notes"), "CREATE TABLE notes (body)"]).await?;
     }
     let names_in_states = async |user: &'static str| {

@@ -73,7 +73,7 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
     for found in futures::future::try_join_all(pinned).await? {
         eprintln!("a client of one node: refused {:?}, unknown {:?}", found.refused, found.unknown);
         for (key, times) in found.acknowledged {
-            let surplus = cluster.client(true).await?.increment(key, 0).await?.value - times;
+            let surplus = cluster.client(true).await?.increment(key, 0).await? - times;
             assert!((0..=found.unknown.len() as i64).contains(&surplus), "{surplus} more than were acknowledged");
         }
     }

@@ -12,7 +12,7 @@ use cirrus_tests::backups::{moment, wait_archived};
 use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::check_split;
-use cirrus_tests::sql::{database, integer, single_integer, statement};
+use cirrus_tests::sql::{database, execute_request, integer, single_integer, statement};
 use cirrus_tests::tier::{seeded, size};
 use cirrus_tests::wait::eventually;
 use futures::TryStreamExt as _;
@@ -47,11 +47,11 @@ async fn change(client: &Client, user: String, round: usize, model: &mut Model) 
             client.delete(key.clone()).await?;
             model.keys.remove(&key);
         }
-        6 if model.sums.remove(&user).is_some() => client.remove_database(database(&user, "sums")).await?,
+        6 if model.sums.remove(&user).is_some() => client.database(&user, "sums").remove().await?,
         _ => {
             let create = statement("CREATE TABLE IF NOT EXISTS numbers (number, padding)", []);
             let insert = statement("INSERT INTO numbers VALUES (?, randomblob(700))", [integer(number)]);
-            client.execute_sql(database(&user, "sums"), vec![create, insert]).await?;
+            client.raw().send(execute_request(database(&user, "sums"), vec![create, insert])).await?;
             *model.sums.entry(user).or_default() += number;
         }
     }
@@ -59,17 +59,17 @@ async fn change(client: &Client, user: String, round: usize, model: &mut Model) 
 }
 
 async fn read(client: &Client) -> Result<Model> {
-    let (mut model, mut pairs) = (Model::default(), client.scan(ScanRequest::default()));
+    let (mut model, mut pairs) = (Model::default(), client.raw().scan(ScanRequest::default()));
     while let Some(pair) = pairs.try_next().await? {
         model.keys.insert(String::from_utf8(pair.key.into())?, String::from_utf8(pair.value.into())?);
     }
     for database in
-        client.list_databases(Default::default()).await?.databases.into_iter().flat_map(|info| info.database)
+        client.admin().list_databases(Default::default()).await?.databases.into_iter().flat_map(|info| info.database)
     {
         let user = String::from_utf8(database.user.to_vec())?;
         let query =
             SqlQueryRequest { database: Some(database), statements: vec![statement(SUM, [])], ..Default::default() };
-        model.sums.insert(user, single_integer(&client.query_sql(query).await?.results[0])?);
+        model.sums.insert(user, single_integer(&client.raw().send(query).await?.results[0])?);
     }
     Ok(model)
 }
@@ -100,7 +100,7 @@ async fn through_backups_splits_and_kills() -> TestResult {
             request_id: Some(id.clone()),
             ..Default::default()
         };
-        client.put_with(marker).await?;
+        client.raw().send(marker).await?;
         users[0].keys.insert("round".to_owned(), round.to_string());
         recorded.push((at_ms, id, model));
         // The operator's commands return at once, so that their work overlaps with the next rounds.
@@ -121,7 +121,7 @@ async fn through_backups_splits_and_kills() -> TestResult {
     wait_archived(&cluster).await?;
     for (at_ms, id, model) in recorded.iter().step_by(rounds / 25) {
         let (moment, key) = (Some(Moment::at(*at_ms)), format!("{{user{}}}.0", id.sequence % USERS as u64));
-        let found = client.get_past(HistoryGetRequest { key: key.clone().into(), moment }).await?.pair;
+        let found = client.raw().send(HistoryGetRequest { key: key.clone().into(), moment }).await?.pair;
         assert_eq!(found.map(|pair| pair.value), model.keys.get(&key).cloned().map(Into::into), "{key} at {at_ms}");
         let (user, sum) = model.sums.iter().next_back().map_or(("", 0), |(user, sum)| (user.as_str(), *sum));
         if sum != 0 {
@@ -130,7 +130,7 @@ async fn through_backups_splits_and_kills() -> TestResult {
                 statements: vec![statement(SUM, [])],
                 moment,
             };
-            assert_eq!(single_integer(&client.query_past(query).await?.results[0])?, sum, "{user} at {at_ms}");
+            assert_eq!(single_integer(&client.raw().send(query).await?.results[0])?, sum, "{user} at {at_ms}");
         }
     }
     cluster.stop_all().await?;
@@ -140,7 +140,7 @@ async fn through_backups_splits_and_kills() -> TestResult {
         let (_new, client) = TestCluster::with_shape(1, number as u32 % 3 + 1).await?;
         let until = if number % 2 == 0 { Until::AtMs(*at_ms) } else { Until::BeforeRequest(id.clone()) };
         let request = RestoreRequest { url: url.clone(), backup_number: 0, until: Some(until.clone()) };
-        client.restore(request, |_| {}).await.with_context(|| format!("{until:?}"))?;
+        client.admin().restore(request, |_| {}).await.with_context(|| format!("{until:?}"))?;
         assert_eq!(&read(&client).await?, model, "{until:?}");
     }
     Ok(())

@@ -99,7 +99,7 @@ async fn a_damaged_small_segment_is_followed_by_a_new_backup() -> TestResult {
     std::fs::write(segment, "damaged")?;
     eventually("a new backup is made", async || {
         client.put("key", "value").await?;
-        ensure!(client.backup_status().await?.recent.last().is_some_and(|backup| backup.automatic));
+        ensure!(client.admin().backup_status().await?.recent.last().is_some_and(|backup| backup.automatic));
         Ok(())
     })
     .await?;

@@ -41,7 +41,8 @@ async fn the_counter_ends_at_the_number_of_calls() -> TestResult {
                     ..Default::default()
                 };
                 let sum = client
-                    .call_with(request)
+                    .raw()
+                    .send(request)
                     .await
                     .context("a call with a request id is retried until it is answered")?;
                 finished.fetch_add(1, Ordering::SeqCst);

@@ -10,7 +10,7 @@ use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::command_line::{CommandLine, finish};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::random_database::RandomDatabase;
-use cirrus_tests::sql::{blob, database, integer, null, real, rows, statement, text};
+use cirrus_tests::sql::{blob, database, execute_request, integer, null, real, rows, statement, text};
 use cirrus_tests::tier::{seeded, size};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
@@ -132,7 +132,7 @@ async fn random_databases_answer_as_in_plain_sqlite() -> TestResult {
     for original in originals {
         for user in ["imported", "loaded", "moved"] {
             let questions = original.questions.iter().map(|sql| statement(sql, [])).collect::<Vec<_>>();
-            let answer = client.execute_sql(database(user, &original.name), questions).await;
+            let answer = client.raw().send(execute_request(database(user, &original.name), questions)).await;
             original
                 .compare(user, answer.map(|answer| answer.results.iter().map(rows).collect()).map_err(Into::into))?;
         }

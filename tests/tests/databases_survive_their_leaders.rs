@@ -8,7 +8,7 @@ use cirrus_proto::v1::{ReadConsistency, SqlDatabase};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::shards::shard_status;
-use cirrus_tests::sql::{database, integer, open_exported, rows, single_integer, statement};
+use cirrus_tests::sql::{database, execute_request, integer, open_exported, rows, single_integer, statement};
 use cirrus_tests::wait::eventually;
 use cirrus_tests::writers::Writers;
 
@@ -23,7 +23,7 @@ async fn transfer(client: &Client, database: &SqlDatabase, number: i64) -> Resul
         statement("INSERT INTO transfers (number) VALUES (?)", [integer(number)]),
         statement("UPDATE checking SET balance = balance + 1", []),
     ];
-    client.execute_sql(database.clone(), statements).await?;
+    client.raw().send(execute_request(database.clone(), statements)).await?;
     Ok(())
 }
 
@@ -43,7 +43,7 @@ async fn with_every_transfer_that_was_acknowledged_made_once() -> TestResult {
             statement("INSERT INTO savings VALUES (?)", [integer(BALANCE)]),
             statement("INSERT INTO checking VALUES (0)", []),
         ];
-        client.execute_sql(one.clone(), statements).await?;
+        client.raw().send(execute_request(one.clone(), statements)).await?;
     }
 
     let writers = Writers::start(CLIENTS, {

@@ -57,7 +57,7 @@ async fn start() -> Result<TestCluster> {
 /// Waits until the cluster is whole, and checks the value of the key that all these tests use.
 async fn check_whole(cluster: &mut TestCluster, value: &str) -> Result<()> {
     cluster.wait_ready().await?;
-    let found = cluster.client(true).await?.get("key").await?.value;
+    let found = cluster.client(true).await?.get("key").await?.unwrap_or_default();
     ensure!(found == value, "{found:?}");
     cluster.identical_replicas(vec![]).await.map(drop)
 }
@@ -107,7 +107,7 @@ async fn freeing_space_needs_no_restart() -> TestResult {
     let refusal =
         eventually("writes are refused", async || client.put("other", "value").await.err().context("accepted")).await?;
     assert_eq!(refusal.reason(), Some(Reason::DiskFull));
-    assert_eq!(client.get("key").await?.value, "before");
+    assert_eq!(client.get("key").await?, Some("before".into()));
     client.delete("key").await?;
     eventually("a split would wait", async || {
         let run = cluster.command_line().run(&["cluster", "split", "1", "--accept-cross-shard", "--dry-run"]).await?;
@@ -125,7 +125,7 @@ async fn a_wrong_clock_is_set() -> TestResult {
     let mut cluster = start().await?;
     let (client, leader) = (cluster.client(true).await?, cluster.leader_of_shard(1).await?);
     let put = |key: &'static str, ttl_ms| {
-        client.put_with(PutRequest { key: key.into(), value: "value".into(), ttl_ms, ..Default::default() })
+        client.raw().send(PutRequest { key: key.into(), value: "value".into(), ttl_ms, ..Default::default() })
     };
     put("key", 3_600_000).await?;
     for is_wrong in [true, false] {
@@ -133,7 +133,7 @@ async fn a_wrong_clock_is_set() -> TestResult {
         wait_for_warning(&cluster, "clock", is_wrong).await?;
         put("brief", 100).await?;
         eventually("a value expires", async || {
-            (!client.get("brief").await?.found).then_some(()).context("it is there")
+            client.get("brief").await?.is_none().then_some(()).context("it is there")
         })
         .await?;
     }

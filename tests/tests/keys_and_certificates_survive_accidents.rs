@@ -122,8 +122,12 @@ async fn an_erasure_names_the_key_of_a_lost_machine() -> TestResult {
     .await?;
     let in_use = cirrus.current_keys().await?.remove(0);
     assert!(cirrus.fails(&["key", "forget", "mistyped"]).await?.contains("is not abandoned"));
-    let refused =
-        cluster.client(true).await?.forget_cluster_key(ForgetClusterKeyRequest { cluster_key_id: in_use }).await;
+    let refused = cluster
+        .client(true)
+        .await?
+        .admin()
+        .forget_cluster_key(ForgetClusterKeyRequest { cluster_key_id: in_use })
+        .await;
     assert!(format!("{refused:?}").contains("is not abandoned"), "{refused:?}");
     Ok(())
 }

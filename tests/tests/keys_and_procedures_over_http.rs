@@ -103,7 +103,7 @@ async fn a_procedure_takes_and_returns_json() -> TestResult {
     let source = "function allow(key, most) return kv.incr(key) <= most end\n\
         function echo(key, ...) return { key, ... } end\n\
         function buy() error('FAILED_PRECONDITION', 'sold out', 'SOLD_OUT') end\n";
-    cluster.client(true).await?.upload_library("shop", source).await?;
+    cluster.client(true).await?.admin().upload_library("shop", source).await?;
     let mut allowed = Vec::new();
     for _ in 0..3 {
         allowed.push(api.json("POST", "/v1/call/shop.allow?key=ada", &[], "[2]").await?);
@@ -210,7 +210,7 @@ async fn calls_whose_clients_have_left_do_not_run() -> TestResult {
     let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, ..Default::default() }).await?;
     let api = Api(cluster.http_address(1)?);
     let source = "function slow(key) kv.incr(key) _sleep(0.3) end";
-    cluster.client(true).await?.upload_library("slow", source).await?;
+    cluster.client(true).await?.admin().upload_library("slow", source).await?;
     let mut clients = Vec::new();
     for _ in 0..40 {
         let mut client = TcpStream::connect(api.0).await?;

@@ -84,6 +84,7 @@ mod the_house_is_tidy;
 mod the_log_stays_within_its_bounds;
 mod the_pages_for_clients_are_true;
 mod the_python_package_serves_programs;
+mod the_rust_client_serves_programs;
 mod the_shell_keeps_what_a_script_sets;
 mod the_sql_commands_serve_people_and_programs;
 mod the_sql_of_a_cluster_is_sqlites;

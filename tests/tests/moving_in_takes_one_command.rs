@@ -11,6 +11,7 @@ use cirrus_proto::v1::{SqlDatabase, SqlDatabaseInfo, SqlListRequest, SqlStatemen
 use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
 use cirrus_tests::command_line::CommandLine;
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::sql::execute_request;
 use cirrus_tests::wait::eventually;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -266,16 +267,16 @@ async fn no_half_database_stays_of_a_client_that_left() -> TestResult {
     )?;
     let database = SqlDatabase { user: "ada".into(), dbname: "notes".to_owned(), dbfile: 0 };
     let listed = async || -> Result<Option<SqlDatabaseInfo>> {
-        Ok(client.list_databases(SqlListRequest::default()).await?.databases.into_iter().next())
+        Ok(client.admin().list_databases(SqlListRequest::default()).await?.databases.into_iter().next())
     };
     let file = Bytes::from(std::fs::read(&path)?);
     eventually("a client leaves half-way", async || {
         let (sender, target, file) = (client.clone(), database.clone(), file.clone());
-        let sent = tokio::spawn(async move { sender.import_database(target, file).await });
+        let sent = tokio::spawn(async move { sender.admin().import_database(target, file).await });
         let begun = eventually("a part is stored", async || listed().await?.context("nothing yet")).await?;
         sent.abort();
         if !begun.busy {
-            client.remove_database(database.clone()).await?;
+            client.database(&database.user, &database.dbname).in_dbfile(database.dbfile).remove().await?;
         }
         ensure!(begun.busy, "it was stored too soon");
         Ok(())
@@ -288,7 +289,7 @@ async fn no_half_database_stays_of_a_client_that_left() -> TestResult {
     .await?;
     if listed().await?.is_some() {
         let statement = SqlStatement { sql: "SELECT count(*) FROM t".to_owned(), ..SqlStatement::default() };
-        let answer = client.execute_sql(database, vec![statement]).await?;
+        let answer = client.raw().send(execute_request(database, vec![statement])).await?;
         assert!(format!("{answer:?}").contains("16000"), "{answer:?}");
     }
     Ok(())
@@ -306,7 +307,7 @@ async fn an_import_replaces_one_whose_node_was_killed() -> TestResult {
     let database = SqlDatabase { user: "ada".into(), dbname: "notes".to_owned(), dbfile: 0 };
     let file = Bytes::from(std::fs::read(files.join("ada/notes.db"))?);
     let listed = async |client: &Client| -> Result<Option<SqlDatabaseInfo>> {
-        Ok(client.list_databases(SqlListRequest::default()).await?.databases.into_iter().next())
+        Ok(client.admin().list_databases(SqlListRequest::default()).await?.databases.into_iter().next())
     };
     // The node that receives the file divides it into parts, and sends these to the shard's leader. Kill this node after it has sent the
     // first parts. It must not be the leader itself.
@@ -324,7 +325,7 @@ async fn an_import_replaces_one_whose_node_was_killed() -> TestResult {
             break;
         }
         assert!(attempt < 10, "the import always finishes too soon");
-        watching.remove_database(database.clone()).await?;
+        watching.database(&database.user, &database.dbname).in_dbfile(database.dbfile).remove().await?;
         cluster.restart(sender).await?;
     }
     let cirrus = cluster.command_line();

@@ -11,8 +11,9 @@ use cirrus_proto::Reason;
 use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::{ChangeAccessRequest, CreateTokenRequest, ScanRequest, SetAccount, SqlQueryRequest};
 use cirrus_tests::cluster::TestCluster;
+use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
-use cirrus_tests::sql::{database, statement};
+use cirrus_tests::sql::{database, execute_request, statement};
 use cirrus_tests::wait::eventually;
 use futures::future::{join_all, try_join_all};
 
@@ -44,13 +45,13 @@ async fn take(hog: &Client, kind: usize, large: &Bytes) -> Result<(), ClientErro
     let user = format!("hog{}", rand::random::<u8>() % 16);
     let (database, statements) = (Some(database(&user, "main")), vec![statement(ENDLESS_SQL, [])]);
     match kind {
-        0 => hog.query_sql(SqlQueryRequest { database, statements, ..Default::default() }).await.map(drop),
-        1 => hog.execute_sql(database.unwrap_or_default(), statements).await.map(drop),
-        2 => hog.call("hog.endless", user, vec![]).await.map(drop),
+        0 => hog.raw().send(SqlQueryRequest { database, statements, ..Default::default() }).await.map(drop),
+        1 => hog.raw().send(execute_request(database.unwrap_or_default(), statements)).await.map(drop),
+        2 => hog.raw().send(call_request("hog.endless", &user, &[])).await.map(drop),
         3 => hog.put(user, large.clone()).await.map(drop),
         4 => hog.get(user).await.map(drop),
         _ => {
-            let mut scan = hog.scan(ScanRequest { prefix: "hog".into(), ..Default::default() });
+            let mut scan = hog.raw().scan(ScanRequest { prefix: "hog".into(), ..Default::default() });
             futures::StreamExt::next(&mut scan).await.transpose()?;
             tokio::time::sleep(Duration::from_secs(5)).await;
             Ok(())
@@ -72,7 +73,7 @@ async fn a_caller_who_takes_everything_waits_for_the_others() -> TestResult {
     let connect = |_| eventually("the hog connects", async || Ok(Client::connect(config.clone()).await?));
     let hogs = try_join_all((0..4).map(connect)).await?;
     let (mut others, large) = (Vec::new(), Bytes::from_iter((0..1_000_000).map(|_| rand::random::<u8>())));
-    admin.upload_library("hog", "function endless(key) while true do end end").await?;
+    admin.admin().upload_library("hog", "function endless(key) while true do end end").await?;
     for number in 0..64 {
         let (account, user) = (format!("user{number}"), format!("hog{}", number % 16));
         let change = Some(Change::SetAccount(SetAccount {
@@ -80,16 +81,19 @@ async fn a_caller_who_takes_everything_waits_for_the_others() -> TestResult {
             roles: vec!["hog".into()],
             ..Default::default()
         }));
-        admin.change_access(ChangeAccessRequest { change }).await?;
+        admin.admin().change_access(ChangeAccessRequest { change }).await?;
         others.push(
             cluster
                 .client_with_token(
-                    &admin.create_token(CreateTokenRequest { account, ..Default::default() }).await?.token,
+                    &admin.admin().create_token(CreateTokenRequest { account, ..Default::default() }).await?.token,
                 )
                 .await?,
         );
         if number < 16 {
-            admin.execute_sql(database(&user, "main"), vec![statement("CREATE TABLE t (a)", [])]).await?;
+            admin
+                .raw()
+                .send(execute_request(database(&user, "main"), vec![statement("CREATE TABLE t (a)", [])]))
+                .await?;
             admin.put(user, large.clone()).await?;
         }
     }

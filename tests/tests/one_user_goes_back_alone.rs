@@ -1,10 +1,11 @@
 //! Single users return to a past moment, or are copied, while all others go on.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Client;
 use cirrus_proto::v1::{SqlExportRequest, SqlQueryRequest};
 use cirrus_tests::backups::moment;
 use cirrus_tests::cluster::TestCluster;
+use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::replicas::verify;
 use cirrus_tests::sql::{database, single_integer, statement};
@@ -25,13 +26,17 @@ const BAD: &str = "function add(user, amount)
 end";
 
 async fn book(client: &Client, procedure: &str, user: usize) -> Result<()> {
-    Ok(client.call(procedure, format!("user{user}"), vec![(user + 1).to_string().into()]).await.map(drop)?)
+    Ok(client
+        .raw()
+        .send(call_request(&procedure, &format!("user{user}"), &[&(user + 1).to_string()]))
+        .await
+        .map(drop)?)
 }
 
 async fn balance(client: &Client, user: &str) -> Result<i64> {
     let (database, statements) =
         (Some(database(user, "account")), vec![statement("SELECT sum(amount) FROM bookings", [])]);
-    single_integer(&client.query_sql(SqlQueryRequest { database, statements, ..Default::default() }).await?.results[0])
+    single_integer(&client.raw().send(SqlQueryRequest { database, statements, ..Default::default() }).await?.results[0])
 }
 
 /// `CIRRUS_TEST_USERS` sets the number of users.
@@ -40,16 +45,16 @@ async fn a_bad_version_is_undone_in_one_command() -> TestResult {
     let users: usize = std::env::var("CIRRUS_TEST_USERS").map_or(Ok(size(200, 400)), |text| text.parse())?;
     let (cluster, client) = TestCluster::with_shape(3, 4).await?;
     let (cirrus, victims) = (cluster.command_line(), (0..users).step_by(users / 100).collect::<Vec<_>>());
-    client.upload_library("bank", GOOD).await?;
+    client.admin().upload_library("bank", GOOD).await?;
     stream::iter(0..users).map(Ok).try_for_each_concurrent(32, |user| book(&client, "bank.add", user)).await?;
     cluster.begin_archive().await?;
     stream::iter(&victims).map(Ok).try_for_each_concurrent(32, |user| book(&client, "bank.add", *user)).await?;
     let file = async |user: usize| {
         let database = Some(database(&format!("user{user}"), "account"));
-        client.export_database(SqlExportRequest { database, ..Default::default() }).await
+        client.admin().export_database(SqlExportRequest { database, ..Default::default() }).await
     };
     let before = futures::future::try_join_all(victims.iter().take(4).map(|user| file(*user))).await?;
-    client.upload_library("bank", BAD).await?;
+    client.admin().upload_library("bank", BAD).await?;
     stream::iter(victims.iter().chain(&victims))
         .map(Ok)
         .try_for_each_concurrent(32, |user| book(&client, "bank.add", *user))
@@ -80,7 +85,7 @@ async fn a_bad_version_is_undone_in_one_command() -> TestResult {
         let by_others = made.numbers_of(|writer| writer * step + 1 == user).len();
         let bookings = 1 + usize::from(victims.contains(&user)) + by_others;
         assert_eq!(balance(&client, &format!("user{user}")).await?, (bookings * (user + 1)) as i64, "user{user}");
-        assert_eq!(client.get(format!("{{user{user}}}.bookings")).await?.value, bookings.to_string());
+        assert_eq!(client.get(format!("{{user{user}}}.bookings")).await?, Some(bookings.to_string().into()));
     }
     assert!(!cirrus.succeeds(&["scan", "--keys-only"]).await?.contains("junk"));
     assert_eq!(futures::future::try_join_all(victims.iter().take(4).map(|user| file(*user))).await?, before);
@@ -113,7 +118,10 @@ async fn a_user_is_copied_and_restored_and_leaves_no_pages_behind() -> TestResul
     assert!(cirrus.fails(&["fork-user", "ada", "twin"]).await?.contains("--replace"));
     assert!(cirrus.fails(&["fork-user", "nobody", "other"]).await?.contains("has no keys"));
     assert!(cirrus.fails(&["restore-user", "ada", "--at", "now"]).await?.contains("has no archive"));
-    assert_eq!((balance(&client, "twin").await?, client.get("{twin}.name").await?.value), (500_500, "Ada".into()));
+    assert_eq!(
+        (balance(&client, "twin").await?, client.get("{twin}.name").await?.unwrap_or_default()),
+        (500_500, "Ada".into())
+    );
 
     cluster.begin_archive().await?;
     let stored = async || {
@@ -123,7 +131,7 @@ async fn a_user_is_copied_and_restored_and_leaves_no_pages_behind() -> TestResul
     cirrus.json(&["sql", "exec", "ada/account", "UPDATE bookings SET amount = 1"]).await?;
     cirrus.json(&["sql", "exec", "ada/other", "CREATE TABLE other (x)"]).await?;
     cirrus.json(&["sql", "remove", "twin/account"]).await?;
-    let version = client.put("{ada}.name", "Eve").await?.version;
+    let version = client.put("{ada}.name", "Eve").await?;
     client.put("odd}key", "").await?;
     assert!(cirrus.run(&["history", "odd}key"]).await?.output.contains("odd}key"));
     assert!(cirrus.fails(&["restore-user", "odd}key", "--at", &earlier]).await?.contains("no hash tag can have"));
@@ -138,7 +146,10 @@ async fn a_user_is_copied_and_restored_and_leaves_no_pages_behind() -> TestResul
 
     cirrus.succeeds(&["restore-user", "ada", "twin", "--at", &earlier]).await?;
     assert_eq!((balance(&client, "ada").await?, balance(&client, "twin").await?), (500_500, 500_500));
-    assert!(client.get("{ada}.name").await?.version > version, "a condition on the old version must fail");
+    assert!(
+        client.get_entry("{ada}.name").await?.context("no value")?.version > version,
+        "a condition on the old version must fail"
+    );
     assert!(cirrus.fails(&["sql", "describe", "ada/other"]).await?.contains("DATABASE_NOT_FOUND"));
     eventually("the replaced pages are deleted", async || {
         let now = stored().await?;
@@ -157,7 +168,7 @@ async fn a_user_is_copied_and_restored_and_leaves_no_pages_behind() -> TestResul
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_is_atomic_while_the_user_writes_and_leaders_die() -> TestResult {
     let (mut cluster, client) = TestCluster::with_shape(3, 1).await?;
-    client.upload_library("bank", GOOD).await?;
+    client.admin().upload_library("bank", GOOD).await?;
     book(&client, "bank.add", 0).await?;
     cluster.begin_archive().await?;
     let (earlier, writing) = (moment().await?.to_string(), client.clone());
@@ -183,7 +194,7 @@ async fn a_restore_is_atomic_while_the_user_writes_and_leaders_die() -> TestResu
     let made = writers.end().await?.count() as i64;
     let bookings = balance(&client, "user0").await?;
     assert!(restored >= 3 && bookings < made, "{restored} restores, {bookings} of {made} bookings");
-    assert_eq!(client.get("{user0}.bookings").await?.value, bookings.to_string());
+    assert_eq!(client.get("{user0}.bookings").await?, Some(bookings.to_string().into()));
     cluster.identical_replicas(vec![]).await?;
     Ok(())
 }
@@ -194,7 +205,7 @@ async fn a_restore_that_was_undone_is_made_again() -> TestResult {
     let cirrus = cluster.command_line();
     cluster.begin_archive().await?;
     for source in [GOOD, BAD] {
-        client.upload_library("bank", source).await?;
+        client.admin().upload_library("bank", source).await?;
         book(&client, "bank.add", 0).await?;
     }
     let (damaged, repair) = (moment().await?.to_string(), ["restore-user", "--changed-by", "bank@2"]);

@@ -11,7 +11,7 @@ use cirrus_proto::v1::{ReadConsistency, SqlDatabase, SqlStatement, VerifyOutcome
 use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::replicas::verify;
-use cirrus_tests::sql::{database, integer, rows, statement};
+use cirrus_tests::sql::{database, execute_request, integer, rows, statement};
 use cirrus_tests::writers::Writers;
 use serde_json::Value;
 use tokio::process::Command;
@@ -38,7 +38,7 @@ async fn create(client: &Client, one: &SqlDatabase) -> Result<()> {
         statement("CREATE INDEX by_noise ON drawn (noise)", []),
         statement("CREATE TABLE shuffled (dice INT)", []),
     ];
-    client.execute_sql(one.clone(), statements).await?;
+    client.raw().send(execute_request(one.clone(), statements)).await?;
     Ok(())
 }
 
@@ -55,7 +55,9 @@ async fn after_random_writes_and_a_leaders_death() -> TestResult {
         move |of, number| {
             let turn = of + number / CLIENTS;
             let (client, one) = (client.clone(), databases[turn % databases.len()].clone());
-            async move { client.execute_sql(one, nondeterministic(turn)).await.map(drop).map_err(Into::into) }
+            async move {
+                client.raw().send(execute_request(one, nondeterministic(turn))).await.map(drop).map_err(Into::into)
+            }
         }
     });
     writers.wait_for(300).await?;
@@ -120,7 +122,7 @@ async fn or_else_it_is_found() -> TestResult {
     let one = database("user", "dice");
     create(&client, &one).await?;
     for number in 0..20 {
-        client.execute_sql(one.clone(), nondeterministic(number)).await?;
+        client.raw().send(execute_request(one.clone(), nondeterministic(number))).await?;
     }
     let output = cluster_verify(&cluster, &[]).await?;
     let table = String::from_utf8(output.stdout)?;
@@ -162,7 +164,7 @@ async fn or_else_it_is_found() -> TestResult {
     assert!(String::from_utf8_lossy(&unknown.stderr).contains("there is no shard 9; the last is 2"), "{unknown:?}");
 
     let slow = VerifyRequest { bytes_per_second: 1000, ..Default::default() };
-    let refused = client.verify(slow, |_| ()).await.unwrap_err();
+    let refused = client.admin().verify(slow, |_| ()).await.unwrap_err();
     assert!(refused.to_string().contains("bytes_per_second: 1000 is below the least"), "{refused}");
 
     // If a node is down, the result is incomplete.

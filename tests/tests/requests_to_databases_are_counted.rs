@@ -21,7 +21,7 @@ async fn by_kind() -> TestResult {
     let (node, client) = (cluster.node(1)?, cluster.client(true).await?);
     let put = async |ddl: &str| {
         let request = SqlPutSchemaRequest { dbname: "book".to_owned(), ddl: ddl.to_owned(), ..Default::default() };
-        client.put_schema(request).await
+        client.admin().put_schema(request).await
     };
     let insert = |value: &str| vec![statement("INSERT INTO people (name) VALUES (?)", [text(value)])];
     let (ada, bob) = (database("ada", "book"), database("bob", "book"));

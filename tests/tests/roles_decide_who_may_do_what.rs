@@ -12,6 +12,7 @@ use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::{ChangeAccessRequest, CreateTokenRequest, Role, SetAccount};
 use cirrus_tests::backups::{files_below, moment};
 use cirrus_tests::cluster::TestCluster;
+use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
@@ -23,7 +24,7 @@ const UNKNOWN: &str = "UNAUTHENTICATED";
 
 async fn change(admin: &Client, change: Change) -> Result<()> {
     eventually("a change of rights is acknowledged", async || {
-        Ok(admin.change_access(ChangeAccessRequest { change: Some(change.clone()) }).await.map(drop)?)
+        Ok(admin.admin().change_access(ChangeAccessRequest { change: Some(change.clone()) }).await.map(drop)?)
     })
     .await
 }
@@ -57,7 +58,7 @@ async fn a_withdrawn_right_allows_nothing_while_leaders_die() -> TestResult {
             }),
         )
         .await?;
-        let token = admin.create_token(CreateTokenRequest { account, ..Default::default() }).await?.token;
+        let token = admin.admin().create_token(CreateTokenRequest { account, ..Default::default() }).await?.token;
         clients.push((cluster.client_with_token(&token).await?, &phases[team]));
     }
     let (ends, [allowed, denied, late]) = (AtomicBool::new(false), <[AtomicU64; 3]>::default());
@@ -208,10 +209,10 @@ async fn a_call_reaches_only_its_own_user() -> TestResult {
     let mallory = cluster.client_with_token(&cluster.account("mallory", &["allow call user=$self"]).await?).await?;
     admin.put("{bob}.notes", "his").await?;
     admin.put("{mallory}.notes", "hers").await?;
-    admin.upload_library("narrow", PEEK).await?;
-    admin.upload_library("wide", format!("---@procedure peek\n---@reach shard\n{PEEK}")).await?;
+    admin.admin().upload_library("narrow", PEEK).await?;
+    admin.admin().upload_library("wide", format!("---@procedure peek\n---@reach shard\n{PEEK}")).await?;
     let peek = async |library: &str, key: &'static str, other: &'static str| {
-        let called = mallory.call(format!("{library}.peek"), key, vec![other.into()]).await;
+        let called = mallory.raw().send(call_request(&format!("{library}.peek"), &key, &[&other])).await;
         called.map_or_else(|error| error.reason_name().to_owned(), |called| called.result.escape_ascii().to_string())
     };
     assert_eq!(peek("narrow", "{mallory}", "{mallory}.notes").await, "hers");
@@ -233,7 +234,7 @@ async fn no_side_door_leads_around_a_rule() -> TestResult {
     let cluster = TestCluster::secure(1, 1, "").await?;
     let (cirrus, admin) = (cluster.command_line(), cluster.client(true).await?);
     let reader = cluster.account("reader", &["allow read", "deny read prefix=secret/"]).await?;
-    admin.upload_library("report", "function add(key) return kv.incr(key, 1) end").await?;
+    admin.admin().upload_library("report", "function add(key) return kv.incr(key, 1) end").await?;
     cirrus.succeeds(&["role", "library", "report", "reader"]).await?;
     assert_eq!(cirrus.reason(&["proc", "call", "report.add", "--key", "count"]).await?, DENIED);
 

@@ -20,7 +20,7 @@ const SECOND: &str = "CREATE TABLE people (id INTEGER PRIMARY KEY, name TEXT, ma
 
 async fn put(client: &Client, ddl: &str, migrations: Vec<SqlMigration>) -> Result<(u64, bool)> {
     let request = SqlPutSchemaRequest { dbname: "book".to_owned(), ddl: ddl.to_owned(), migrations, request_id: None };
-    let answer = client.put_schema(request).await?;
+    let answer = client.admin().put_schema(request).await?;
     Ok((answer.version, answer.changed))
 }
 
@@ -62,7 +62,7 @@ async fn with_the_next_request_or_the_walk() -> TestResult {
     }
     let insert = || vec![statement("INSERT INTO visits VALUES (unixepoch())", [])];
     nodes[1].execute_sql(&database("user-5", "book"), insert(), None).await?;
-    let status = client.schema_status("book").await?;
+    let status = client.admin().schema_status("book").await?;
     let counts: Vec<_> = status.versions.iter().map(|one| (one.version, one.databases)).collect();
     assert_eq!((status.current_version, counts, status.failed), (2, vec![(1, 19), (2, 1)], 0));
 
@@ -78,9 +78,9 @@ async fn with_the_next_request_or_the_walk() -> TestResult {
     cluster.wait_ready().await?;
     let request = SqlMigrateDatabasesRequest { dbname: "book".to_owned(), databases_per_second: 200 };
     let client = cluster.client(true).await?.with_timeout(Duration::from_secs(30));
-    let walked = client.migrate_databases(request.clone(), |_| {}).await?;
+    let walked = client.admin().migrate_databases(request.clone(), |_| {}).await?;
     assert_eq!((walked.examined, walked.upgraded, walked.failed, walked.done), (20, 18, 1, true));
-    let status = client.schema_status("book").await?;
+    let status = client.admin().schema_status("book").await?;
     let counts: Vec<_> = status.versions.iter().map(|one| (one.version, one.databases)).collect();
     assert_eq!((counts, status.failed), (vec![(1, 1), (2, 19)], 1));
     let failure = status.failures[0].upgrade_failure.clone().unwrap();
@@ -92,15 +92,15 @@ async fn with_the_next_request_or_the_walk() -> TestResult {
     let mend = "DELETE FROM people WHERE id NOT IN (SELECT min(id) FROM people GROUP BY name)".to_owned();
     let mend = SqlMigration { number: 2, sql: mend, on_new: false };
     assert_eq!(put(&client, SECOND, vec![upper, mend]).await?, (3, true));
-    let walked = client.migrate_databases(request, |_| {}).await?;
+    let walked = client.admin().migrate_databases(request, |_| {}).await?;
     assert_eq!((walked.upgraded, walked.failed), (20, 0));
-    let status = client.schema_status("book").await?;
+    let status = client.admin().schema_status("book").await?;
     assert_eq!((status.versions.len(), status.versions[0].version, status.failed), (1, 3, 0));
 
-    let schema = client.get_schema("book").await?;
+    let schema = client.admin().get_schema("book").await?;
     assert_eq!((schema.version, schema.migrations.len(), &*schema.ddl), (3, 2, SECOND));
-    assert_eq!(client.list_schemas().await?.len(), 1);
-    let none = client.get_schema("none").await.unwrap_err();
+    assert_eq!(client.admin().list_schemas().await?.len(), 1);
+    let none = client.admin().get_schema("none").await.unwrap_err();
     assert!(none.to_string().contains("SCHEMA_NOT_FOUND"), "{none}");
     Ok(())
 }

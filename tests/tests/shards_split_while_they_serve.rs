@@ -13,10 +13,10 @@ use cirrus_proto::v1::{
     SlotRange, SplitShardsRequest, SqlListRequest, WriteOperation, write_operation,
 };
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
-use cirrus_tests::node_client::reason;
+use cirrus_tests::node_client::{call_request, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::{check_even, check_split, scanned_keys, set};
-use cirrus_tests::sql::{database, single_integer, statement};
+use cirrus_tests::sql::{database, execute_request, single_integer, statement};
 use cirrus_tests::steady_load::SteadyLoad;
 use cirrus_tests::wait::eventually;
 use futures::future::try_join_all;
@@ -36,7 +36,10 @@ const STEPS: [&str; 10] = [
 ];
 
 async fn ask_for(client: &Client, shard_count: u32) -> Result<()> {
-    client.split_shards(SplitShardsRequest { shard_count, accept_cross_shard: true, ..Default::default() }).await?;
+    client
+        .admin()
+        .split_shards(SplitShardsRequest { shard_count, accept_cross_shard: true, ..Default::default() })
+        .await?;
     Ok(())
 }
 
@@ -64,7 +67,7 @@ async fn fill(client: &Client, count: usize, value_bytes: usize) -> Result<Vec<S
             std::iter::repeat_with(rand::random::<u128>).take(value_bytes / 16).flat_map(u128::to_le_bytes).collect()
         };
         let put = |key: &String| {
-            client.put_with(PutRequest {
+            client.raw().send(PutRequest {
                 key: key.clone().into(),
                 value: value(),
                 ttl_ms: 3_600_000,
@@ -108,7 +111,10 @@ async fn scans_lists_databases_and_request_ids_go_on_across_splits() -> TestResu
     let request_id =
         |user: &String| Some(RequestId { client_id: user.clone().into(), sequence: 1, ..Default::default() });
     for user in &users {
-        client.execute_sql(database(user, "notes"), vec![statement("CREATE TABLE t AS SELECT 7 AS n", [])]).await?;
+        client
+            .raw()
+            .send(execute_request(database(user, "notes"), vec![statement("CREATE TABLE t AS SELECT 7 AS n", [])]))
+            .await?;
         node.increment(user, 1, request_id(user)).await?;
     }
     // The scan stands still after some megabytes, until its pages are read.
@@ -118,7 +124,7 @@ async fn scans_lists_databases_and_request_ids_go_on_across_splits() -> TestResu
         (SqlListRequest { page_size: 7, ..Default::default() }, Vec::new(), Vec::new());
     let mut shard_counts = [3, 6].into_iter();
     while listed.is_empty() || !list.page_token.is_empty() {
-        let page = client.list_databases(list.clone()).await?;
+        let page = client.admin().list_databases(list.clone()).await?;
         listed.extend(page.databases.into_iter().filter_map(|info| info.database).map(|database| database.user));
         list.page_token = page.next_page_token;
         if let Some(shard_count) = shard_counts.next() {
@@ -143,7 +149,8 @@ async fn scans_lists_databases_and_request_ids_go_on_across_splits() -> TestResu
     cluster.restart(1).await?;
     for user in &users {
         assert_eq!(cluster.node(1)?.increment(user, 1, request_id(user)).await?, 1, "{user} counted twice");
-        let found = client.execute_sql(database(user, "notes"), vec![statement("SELECT n FROM t", [])]).await?;
+        let found =
+            client.raw().send(execute_request(database(user, "notes"), vec![statement("SELECT n FROM t", [])])).await?;
         assert_eq!(single_integer(&found.results[0])?, 7);
     }
     Ok(())
@@ -175,7 +182,7 @@ async fn a_batch_whose_keys_were_separated_still_gets_its_reply() -> TestResult 
 
 /// Increments 16 keys through one pipeline, with many requests in flight, and checks each sum.
 async fn count_in_order(client: &Client, address: String, ends: &AtomicBool) -> Result<()> {
-    let (sender, mut receiver) = client.pipeline_to(&address).await?;
+    let (sender, mut receiver) = client.raw().pipeline_to(&address).await?;
     let mut answers = BTreeMap::new();
     for id in (0..u64::MAX).take_while(|_| !ends.load(Ordering::Relaxed)) {
         let increment =
@@ -229,6 +236,7 @@ async fn a_large_shard_and_a_busy_one_split_by_themselves_but_not_for_one_hash_t
         client.put(key, Vec::from_iter(std::iter::repeat_with(rand::random::<u8>).take(32 << 10))).await?;
     }
     client
+        .admin()
         .upload_library("work", "function spin() local t = os.clock() while os.clock() - t < 0.005 do end return 0 end")
         .await?;
     set(&client, "split_mib", 1).await?;
@@ -236,7 +244,7 @@ async fn a_large_shard_and_a_busy_one_split_by_themselves_but_not_for_one_hash_t
     let mut busy = keys_in(2);
     eventually("two shards have split", async || {
         for key in busy.by_ref().take(8) {
-            client.call("work.spin", key, Vec::new()).await?;
+            client.raw().send(call_request("work.spin", &key, &[])).await?;
         }
         check_split(&client, 5).await
     })
@@ -265,7 +273,7 @@ async fn the_command_refuses_waits_and_cancels() -> TestResult {
         assert!(cirrus.fails(&["cluster", "split", argument]).await?.contains(refusal), "{argument}");
     }
     let repeated =
-        client.split_shards(SplitShardsRequest { shard_id: 1, shard_count: 2, ..Default::default() }).await?;
+        client.admin().split_shards(SplitShardsRequest { shard_id: 1, shard_count: 2, ..Default::default() }).await?;
     assert_eq!(repeated.plan.context("no plan")?.splits, []);
 
     cluster.kill9(3).await?;
@@ -299,7 +307,7 @@ async fn a_split_breaks_a_schedule_only_with_consent_and_the_status_names_it() -
             .find(|key| SlotRange::at_founding(quarter, 4).has_key(key.as_bytes()))
             .context("a key")
     };
-    client.upload_library("work", "function run() return 1 end").await?;
+    client.admin().upload_library("work", "function run() return 1 end").await?;
     let schedule = ScheduleProcedureRequest {
         name: "nightly".into(),
         procedure: "work.run".into(),
@@ -311,12 +319,12 @@ async fn a_split_breaks_a_schedule_only_with_consent_and_the_status_names_it() -
     for arguments in [&["pause"][..], &["split", "1", "--no-wait"], &["plan"]] {
         cirrus.succeeds(&[&["cluster"], arguments].concat()).await?;
     }
-    let refusal = client.schedule_procedure(schedule.clone()).await.err().context("accepted")?;
+    let refusal = client.admin().schedule_procedure(schedule.clone()).await.err().context("accepted")?;
     assert!(refusal.to_string().contains("after the planned splits"), "{refusal}");
     cirrus.succeeds(&["cluster", "split", "--cancel"]).await?;
     cirrus.succeeds(&["cluster", "resume"]).await?;
 
-    client.schedule_procedure(schedule).await?;
+    client.admin().schedule_procedure(schedule).await?;
     assert!(
         cirrus
             .fails(&["cluster", "split", "--to", "4"])

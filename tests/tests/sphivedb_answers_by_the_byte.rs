@@ -176,7 +176,7 @@ async fn requests_that_are_none() -> TestResult {
 
     // None of these requests created a database.
     let notes = SqlDatabase { dbfile: 0, user: "u".into(), dbname: "notes".to_owned() };
-    let absent = cluster.client(true).await?.describe_database(notes).await.unwrap_err();
+    let absent = cluster.client(true).await?.admin().describe_database(notes).await.unwrap_err();
     assert_eq!(absent.reason(), Some(Reason::DatabaseNotFound));
     Ok(())
 }

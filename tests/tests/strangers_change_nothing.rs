@@ -217,7 +217,7 @@ async fn call_all(
 
 /// Returns everything that an attacker would like to change.
 async fn state(cirrus: &CommandLine, client: &Client) -> Result<String> {
-    let status = client.status().await?;
+    let status = client.admin().status().await?;
     ensure!(status.shards.iter().all(|shard| shard.term < 1000), "a forged vote was accepted: {:?}", status.shards);
     let nodes: Vec<_> = status.nodes.iter().map(|node| (node.node_id, &node.address)).collect();
     let (roles, accounts) = (cirrus.json(&["role", "list"]).await?, cirrus.json(&["account", "list"]).await?);
@@ -264,7 +264,7 @@ async fn attack(setup: &SecureSetup) -> TestResult {
     let config = ClientConfig::new(cirrus.endpoints.split(',')).with_credentials(&admin)?;
     let client = eventually("the administrator connects", async || Ok(Client::connect(config.clone()).await?)).await?;
     client.put("victim", "before").await?;
-    client.upload_library("shop", "function add(key) return kv.put(key, 'called') end").await?;
+    client.admin().upload_library("shop", "function add(key) return kv.put(key, 'called') end").await?;
     cirrus.json(&["sql", "exec", "victim/shop", "CREATE TABLE notes (body)"]).await?;
     cirrus.succeeds(&["account", "set", "nobody", "--roles", ""]).await?;
     cirrus.succeeds(&["cert", "issue", "nobody", &setup.path("nobody")]).await?;

@@ -24,7 +24,7 @@ fn write(client: &Client) -> Writers {
 
 async fn wait_for_problem(client: &Client) -> Result<()> {
     eventually("the nodes report the problem", async || {
-        let status = client.backup_status().await?;
+        let status = client.admin().backup_status().await?;
         ensure!(!status.targets[0].problems.is_empty(), "{status:?}");
         Ok(())
     })
@@ -45,7 +45,7 @@ async fn on_s3_while_nodes_and_the_store_fail() -> TestResult {
     let writers = write(&client);
     cirrus.json(&["backup", "create", URL, "--no-wait"]).await?;
     eventually("a part of the data is copied", async || {
-        ensure!(client.backup_status().await?.targets[0].copied_bytes > 0);
+        ensure!(client.admin().backup_status().await?.targets[0].copied_bytes > 0);
         Ok(())
     })
     .await?;
@@ -58,7 +58,7 @@ async fn on_s3_while_nodes_and_the_store_fail() -> TestResult {
     store.set_up(true);
     set(&client, "backup_mib_per_second", 100).await?;
     eventually("the backup is complete", async || {
-        ensure!(client.backup_status().await?.recent.len() == 1);
+        ensure!(client.admin().backup_status().await?.recent.len() == 1);
         Ok(())
     })
     .await?;
@@ -104,7 +104,7 @@ async fn an_outage_that_outlasts_the_log_is_reported_and_a_new_backup_follows() 
     assert!(!std::path::Path::new(&url).exists(), "a missing mount must not be filled");
     std::fs::rename(&away, &url)?;
     eventually("a new backup is made", async || {
-        ensure!(client.backup_status().await?.recent.last().is_some_and(|backup| backup.automatic));
+        ensure!(client.admin().backup_status().await?.recent.last().is_some_and(|backup| backup.automatic));
         Ok(())
     })
     .await?;
@@ -142,7 +142,7 @@ async fn the_time_before_a_pause_can_still_be_restored() -> TestResult {
     let (new, restored) = TestCluster::with_shape(1, 1).await?;
     assert_eq!(new.command_line().json_error(&["restore", &url, "--at", &during]).await?["reason"], "HISTORY_PURGED");
     new.command_line().json(&["restore", &url, "--at", &before]).await?;
-    assert_eq!(restored.get("key").await?.value, "before");
+    assert_eq!(restored.get("key").await?, Some("before".into()));
     Ok(())
 }
 

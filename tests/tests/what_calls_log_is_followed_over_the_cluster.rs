@@ -6,13 +6,13 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use cirrus_client::LogEvent;
+use cirrus_client::admin::LogEvent;
 use cirrus_proto::Reason;
 use cirrus_proto::v1::follow_logs_response::Event;
 use cirrus_proto::v1::procedures_client::ProceduresClient;
 use cirrus_proto::v1::{DroppedLogLines, FollowLogsRequest, FollowLogsResponse, FollowedNode, LogLevel, LogLine};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
-use cirrus_tests::node_client::reason;
+use cirrus_tests::node_client::{call_request, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::wait::eventually;
@@ -217,7 +217,7 @@ async fn a_node_that_is_lost_is_reported_and_followed_again() -> TestResult {
     cluster.node(1)?.upload("talks", LIBRARY).await?;
     let mut follower = Follower::of_all(&cluster, 1, "talks", LogLevel::Unspecified).await?;
     let mut client_events =
-        cluster.client(true).await?.follow_logs(FollowLogsRequest { follow: true, ..Default::default() });
+        cluster.client(true).await?.admin().follow_logs(FollowLogsRequest { follow: true, ..Default::default() });
     cluster.kill9(3).await?;
     follower.until("the loss of node 3 is told", |all| !all.follows(3)).await?;
     assert!(!follower.nodes[&3].problem.is_empty());
@@ -243,7 +243,7 @@ async fn a_node_that_is_lost_is_reported_and_followed_again() -> TestResult {
     let (mut interruptions, deadline) = (0, Instant::now() + TOLD_WITHIN);
     loop {
         // The client may miss lines until it notices that the node is lost.
-        client.call("talks.levels", "key", vec!["still there".into()]).await?;
+        client.raw().send(call_request("talks.levels", "key", &["still there"])).await?;
         let heard = loop {
             match tokio::time::timeout(Duration::from_secs(1), client_events.next()).await {
                 Err(_) => break false,

@@ -85,7 +85,7 @@ async fn measure_all(args: &SqlArgs, endpoints: &[String], scratch: Option<&Path
         None => Target::cirrus(endpoints)?.endpoints,
     };
     let mut databases = connect(args, &endpoints).await?;
-    let status = databases.client().status().await?;
+    let status = databases.client().admin().status().await?;
     let (nodes, shards) = (status.nodes.len(), status.shards.len().saturating_sub(1));
     let mut report = SqlReport {
         nodes,

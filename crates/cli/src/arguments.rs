@@ -110,11 +110,12 @@ impl Global {
             ..defaults
         })
         .await
-        .map_err(|error| match self.endpoints.as_slice() {
+        .map_err(|mut error| match self.endpoints.as_slice() {
             // The nodes of `cirrus dev` have other addresses. A newcomer may not know that CIRRUS_ENDPOINTS must name them.
             [only] if only == DEFAULT_ENDPOINT && error.failure.is_none() => {
                 let hint = "to reach other nodes, set CIRRUS_ENDPOINTS; `cirrus dev` prints its own";
-                ClientError { message: format!("{} ({hint})", error.message), ..error }
+                error.message = format!("{} ({hint})", error.message);
+                error
             }
             _ => error,
         })

@@ -1,240 +1,113 @@
-//! The client, and the loop that repeats failed attempts.
+//! The client: how it connects, and the settings in which its clones may differ.
 
-use std::sync::Arc;
+use std::fmt;
 use std::time::Duration;
 
-use cirrus_proto::{LEADER_METADATA, ShardMap};
-use http::HeaderValue;
-use tokio::time::Instant;
-
-use crate::attempt::{attempt, deadline_header};
-use crate::node::Node;
-use crate::policy::{Backoff, Decision, Trouble, decide};
-use crate::request::{Route, UnaryRequest};
-use crate::request_ids::{RequestIds, Ticket};
-use crate::router::Router;
-use crate::{ClientConfig, ClientError};
-
-/// Do not begin an attempt if less time is left. It would probably time out, and hide the reason for which the previous one failed.
-const ATTEMPT_MIN: Duration = Duration::from_millis(10);
+use crate::admin::Admin;
+use crate::raw::RawClient;
+use crate::{Authorization, ClientConfig, Consistency, Result};
 
 /// A client of one cluster. Clones are cheap and share connections, the shard map and the request ids.
+///
+/// It sends each request to the leader of the key's shard, and repeats it if a node fails. A write still takes effect only once.
 #[derive(Clone)]
 pub struct Client {
-    shared: Arc<Shared>,
-    timeout: Duration,
-}
-
-struct Shared {
-    config: Arc<ClientConfig>,
-    router: Arc<Router>,
-    request_ids: Option<RequestIds>,
-    /// The deadline header for an attempt that may use the full attempt timeout, which is the usual case.
-    attempt_deadline: HeaderValue,
+    raw: RawClient,
+    consistency: Consistency,
 }
 
 impl Client {
     /// Creates a client, and asks the endpoints for the shard map, which contains the leader of each shard. Fails if none of them answers
     /// within [`ClientConfig::timeout`], and at once if all of them refuse. Nodes answer even before they have joined a cluster.
-    pub async fn connect(config: ClientConfig) -> Result<Client, ClientError> {
-        let config = Arc::new(config);
-        let router = Arc::new(Router::new(Arc::clone(&config))?);
-        router.connect().await?;
-        let timeout = config.timeout;
-        let shared = Shared {
-            request_ids: config.request_ids.then(|| RequestIds::new(config.clock.clone())),
-            attempt_deadline: deadline_header(config.attempt_timeout),
-            router,
-            config,
-        };
-        Ok(Client { shared: Arc::new(shared), timeout })
+    ///
+    /// ```no_run
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// use cirrus_client::{Client, ClientConfig};
+    ///
+    /// let client = Client::connect(ClientConfig::new(["db1:7100", "db2:7100"])).await?;
+    /// client.put("greeting", "hello").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn connect(config: ClientConfig) -> Result<Client> {
+        Ok(Client { raw: RawClient::connect(config).await?, consistency: Consistency::default() })
     }
 
     /// Returns a clone of this client whose requests have another timeout.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// let patient = client.with_timeout(std::time::Duration::from_secs(60));
+    /// patient.put("report", "ready").await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Client {
-        Client { shared: Arc::clone(&self.shared), timeout }
+        Client { raw: self.raw.with_timeout(timeout), consistency: self.consistency }
     }
 
-    /// Returns the handle with which the client's token can be replaced.
-    pub fn authorization(&self) -> &crate::Authorization {
-        &self.shared.config.authorization
+    /// Returns a clone of this client whose gets, scans and SQL queries have another consistency.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// use cirrus_client::Consistency;
+    ///
+    /// let perhaps_old = client.with_consistency(Consistency::Stale).get("visits").await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_consistency(&self, consistency: Consistency) -> Client {
+        Client { raw: self.raw.clone(), consistency }
     }
 
     /// Returns the maximum time that a request of this client may take.
     pub fn timeout(&self) -> Duration {
-        self.timeout
+        self.raw.timeout()
     }
 
-    /// Returns the cluster's number of data shards, or 0 until it is known.
-    pub fn shard_count(&self) -> u32 {
-        self.shared.router.shard_count()
+    /// Returns the consistency of this client's gets, scans and SQL queries.
+    pub fn consistency(&self) -> Consistency {
+        self.consistency
     }
 
-    /// Returns the shards' slots, as far as this client knows them. Keys without a common hash tag may be separated at any time.
-    pub fn shard_map(&self) -> Option<ShardMap> {
-        self.shared.router.shard_map()
+    /// Returns the handle with which the client's token can be replaced.
+    pub fn authorization(&self) -> &Authorization {
+        self.raw.authorization()
     }
 
-    /// Returns the gRPC address of the node that leads the key's shard, as far as this client knows.
-    pub fn leader_address(&self, key: &[u8]) -> Option<String> {
-        self.shared.router.leader_address(key)
+    /// Returns the requests that manage the cluster, its libraries and its schemas.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// client.admin().upload_library("greeter", "function greet(key) return 'hello' end").await?;
+    /// assert!(!client.admin().status().await?.nodes.is_empty());
+    /// # Ok(()) }
+    /// ```
+    pub fn admin(&self) -> Admin<'_> {
+        Admin::new(&self.raw)
     }
 
-    /// Returns the gRPC addresses of all nodes and endpoints that this client knows.
-    pub fn addresses(&self) -> Vec<String> {
-        self.shared.router.addresses()
-    }
-
-    /// Fetches the shard map now.
-    pub async fn refresh(&self) -> Result<(), ClientError> {
-        self.shared.router.refresh().await
-    }
-
-    pub(crate) fn router(&self) -> &Arc<Router> {
-        &self.shared.router
-    }
-
-    /// Returns the initial state of a request's attempts. The request's timeout starts now.
-    pub(crate) fn retry(&self, mutates: bool, resendable: bool) -> Retry {
-        let config = &self.shared.config;
-        Retry {
-            mutates,
-            resendable,
-            deadline: Instant::now() + self.timeout,
-            backoff: Backoff::new(config.backoff_min, config.backoff_max),
-            outcome_unknown: false,
-            id_renewed: false,
-            refusal: None,
-        }
-    }
-
-    /// Sends a request, repeatedly if necessary, until it is answered, cannot be retried, or runs out of time.
-    pub(crate) async fn execute<R: UnaryRequest>(&self, mut request: R) -> Result<R::Response, ClientError> {
-        let (mutates, resendable, mut ticket) = match request.request_id() {
-            None => (false, true, None),
-            Some(Some(_)) => (true, true, None),
-            Some(place) => match &self.shared.request_ids {
-                None => (true, false, None),
-                Some(ids) => {
-                    let (request_id, ticket) = ids.begin();
-                    *place = Some(request_id);
-                    (true, true, Some(ticket))
-                }
-            },
-        };
-        let router = &self.shared.router;
-        let mut retry = self.retry(mutates, resendable);
-        let mut node = router.choose(request.route(), None);
-        loop {
-            let (limit, deadline) = self.attempt_limit(&retry, R::IS_SLOW);
-            match attempt(&node, &request, limit, deadline).await {
-                Ok(answer) => {
-                    if let Some(leader) = answer.metadata().get(LEADER_METADATA)
-                        && let Ok(leader) = leader.to_str()
-                    {
-                        router.learn_leader(request.route(), leader);
-                    }
-                    return Ok(answer.into_inner());
-                }
-                Err(trouble) => {
-                    let clock_ms = self.correct_clock(&trouble);
-                    if !clock_ms.is_some_and(|now_ms| self.renew_id(&mut retry, &mut request, &mut ticket, now_ms)) {
-                        node = self.recover(&mut retry, request.route(), &node, trouble).await?;
-                    }
-                }
-            }
-        }
-    }
-
-    /// If a shard refused the time in a request id, corrects the time for all later ids. Returns the shard's time.
-    fn correct_clock(&self, trouble: &Trouble) -> Option<u64> {
-        let (ids, clock_ms) = (self.shared.request_ids.as_ref()?, trouble.refused_by_clock_ms()?);
-        tracing::debug!(clock_ms, "a shard refused the time in a request id; correcting the time");
-        ids.set_clock(clock_ms);
-        Some(clock_ms)
-    }
-
-    /// Gives the request a new id, if this client created the old one. Does this at most once, and only if no attempt can have taken
-    /// effect. Returns whether the request should be sent again.
-    fn renew_id<R: UnaryRequest>(
-        &self,
-        retry: &mut Retry,
-        request: &mut R,
-        ticket: &mut Option<Ticket>,
-        clock_ms: u64,
-    ) -> bool {
-        let (Some(ids), Some(ticket)) = (&self.shared.request_ids, ticket) else { return false };
-        if retry.outcome_unknown || retry.id_renewed || Instant::now() >= retry.deadline {
-            return false;
-        }
-        let Some(place) = request.request_id() else { return false };
-        // Use the shard's own time. The clocks of two shards may differ, and another request may just have set the time to the other clock.
-        let (request_id, next_ticket) = ids.begin_at(clock_ms);
-        (*place, *ticket) = (Some(request_id), next_ticket);
-        retry.id_renewed = true;
-        true
-    }
-
-    /// Returns the time limit for an attempt. If a later attempt is possible, the limit leaves time for it, unless the request is slow.
-    fn attempt_limit(&self, retry: &Retry, is_slow: bool) -> (Duration, HeaderValue) {
-        let remaining = retry.deadline.saturating_duration_since(Instant::now());
-        let attempt = self.shared.config.attempt_timeout;
-        if retry.resendable && !is_slow && attempt <= remaining {
-            return (attempt, self.shared.attempt_deadline.clone());
-        }
-        (remaining, deadline_header(remaining))
-    }
-
-    /// Handles a failed attempt: pauses if necessary and returns the node for the next attempt, or returns the final error.
-    pub(crate) async fn recover(
-        &self,
-        retry: &mut Retry,
-        route: Route<'_>,
-        node: &Arc<Node>,
-        trouble: Trouble,
-    ) -> Result<Arc<Node>, ClientError> {
-        let router = &self.shared.router;
-        retry.outcome_unknown |= retry.mutates && trouble.outcome_unknown();
-        match trouble.leader() {
-            Some(leader) => router.learn_leader(route, leader),
-            None if trouble.casts_doubt_on_the_map() => router.refresh_soon(),
-            None => {}
-        }
-        let decision = decide(&trouble, retry.resendable);
-        let pause = retry.backoff.pause(&trouble);
-        if decision == Decision::GiveUp || Instant::now() + pause + ATTEMPT_MIN >= retry.deadline {
-            // The last attempt gets what is left of the time, which may be a few milliseconds. That it ran out says less than the refusal.
-            let refusal = retry.refusal.take().filter(|_| trouble.is_timeout() && !retry.outcome_unknown);
-            return Err(refusal.unwrap_or(trouble).into_error(node.address(), retry.outcome_unknown));
-        }
-        let is_refusal = matches!(trouble, Trouble::Failed(_)) && trouble.leader().is_none();
-        let is_nearly_over = retry.deadline < Instant::now() + pause + self.shared.config.attempt_timeout;
-        if !trouble.is_timeout() {
-            retry.refusal = (is_refusal && is_nearly_over).then(|| trouble.clone());
-        }
-        tracing::debug!(node = node.address(), ?trouble, ?pause, "sending the request again");
-        if !pause.is_zero() {
-            tokio::time::sleep(pause).await;
-        }
-        Ok(match decision {
-            Decision::Elsewhere => router.choose(route, Some(node)),
-            Decision::Again | Decision::GiveUp => router.choose(route, None),
-        })
+    /// Returns the level below this API, which takes and returns the protocol's own messages.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// use cirrus_client::v1::CallRequest;
+    ///
+    /// let request = CallRequest { procedure: "counters.incr".into(), key: "hits".into(), dry_run: true, ..Default::default() };
+    /// assert!(client.raw().send(request).await?.dry_run.is_some());
+    /// # Ok(()) }
+    /// ```
+    #[inline]
+    pub fn raw(&self) -> &RawClient {
+        &self.raw
     }
 }
 
-/// The state of one request's attempts.
-pub(crate) struct Retry {
-    mutates: bool,
-    /// Whether the request can safely be sent twice. True for reads, and for writes with a request id.
-    resendable: bool,
-    pub(crate) deadline: Instant,
-    backoff: Backoff,
-    /// Whether some attempt may have taken effect. That remains possible even if a later attempt fails.
-    outcome_unknown: bool,
-    /// Whether the request already got a new id, because a shard refused the time in its first one.
-    id_renewed: bool,
-    /// The cluster's latest reason for a refusal, if less than the usual time for an attempt was left after it.
-    refusal: Option<Trouble>,
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client")
+            .field("addresses", &self.raw.addresses())
+            .field("timeout", &self.timeout())
+            .field("consistency", &self.consistency)
+            .finish()
+    }
 }

@@ -5,22 +5,44 @@ use std::fmt;
 use cirrus_proto::{Failure, Reason};
 use tonic::Code;
 
-/// The reason why a request failed, after all its attempts.
+/// The result of a request.
+pub type Result<T, E = ClientError> = std::result::Result<T, E>;
+
+/// The reason why a request failed, after all its attempts. docs/errors.md lists the reasons.
 #[derive(Clone, Debug)]
 pub struct ClientError {
     /// The failure that a node reported. `None` if no node answered, or if the answer came from something else, such as a proxy.
     pub failure: Option<Failure>,
-    /// The gRPC status code.
-    pub code: Code,
     /// The human-readable message.
     pub message: String,
     /// Whether the request may have taken effect, or may still do so. Never set for reads.
     pub outcome_unknown: bool,
+    code: Code,
 }
 
 impl ClientError {
     pub(crate) fn new(code: Code, message: impl Into<String>) -> Self {
         ClientError { failure: None, code, message: message.into(), outcome_unknown: false }
+    }
+
+    /// Creates the error for an answer that does not fit the request.
+    pub(crate) fn malformed_answer(problem: &str) -> Self {
+        ClientError { outcome_unknown: true, ..ClientError::new(Code::Internal, format!("the answer {problem}")) }
+    }
+
+    /// Whether nothing was written because a [`Condition`](crate::Condition) did not hold.
+    pub fn is_condition_failed(&self) -> bool {
+        self.reason() == Some(Reason::ConditionFailed)
+    }
+
+    /// Whether the cluster could not be reached, or could not serve the request for the moment.
+    pub fn is_unavailable(&self) -> bool {
+        self.code == Code::Unavailable
+    }
+
+    /// Returns the name of the error's class, which is that of a gRPC status code: `INVALID_ARGUMENT`, `UNAVAILABLE`.
+    pub fn code_name(&self) -> &'static str {
+        cirrus_proto::code_name(self.code)
     }
 
     /// Returns the reason that the cluster gave.
@@ -33,7 +55,7 @@ impl ClientError {
         match &self.failure {
             Some(failure) => failure.reason.as_str(),
             None if self.outcome_unknown => Reason::OutcomeUnknown.as_str(),
-            None => cirrus_proto::code_name(self.code),
+            None => self.code_name(),
         }
     }
 }

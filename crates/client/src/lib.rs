@@ -1,5 +1,8 @@
 //! The Rust client of Cirrus: the first stop on a request's path.
 //!
+//! [`Client`] has the everyday API: keys, transactions, scans, watches, procedures and SQL. docs/rust.md is its guide. [`Client::admin`]
+//! manages the cluster, and [`Client::raw`] sends the protocol's own messages.
+//!
 //! This crate chooses the node for each request, keeps the connections to the nodes, decides whether to send a failed request again, and
 //! creates the request ids that make that safe. It depends only on the public protocol (`cirrus_proto::v1`), not on the server's crates.
 //!
@@ -19,47 +22,45 @@
 //! - Every request with a single answer ends within the caller's timeout. The methods that return or read a stream document what the
 //!   timeout means for them.
 //!
-//! Modules: `client` contains the loop that retries requests, `policy` decides whether and where to retry, `router` chooses nodes,
-//! `request_ids` makes writes take effect exactly once, and `connection` talks to a node.
+//! Modules: the files next to this one turn Rust's types into messages. `raw` contains the loop that retries them. In `transport`, `policy`
+//! decides whether and where to retry, `router` chooses nodes, `request_ids` makes writes take effect exactly once, and `connection` talks
+//! to a node. The examples in the doc comments are run against a node by the test `the_rust_client_serves_programs`.
 //!
 //! Next stop on a request's path: `cirrus-server` receives it.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
-mod attempt;
-mod backups;
-mod changes;
+pub mod admin;
+mod batch;
+mod call;
 mod client;
-mod cluster;
-mod cluster_time;
 mod config;
-mod connection;
 mod credentials;
+mod entry;
 mod error;
-mod key_value;
-mod logs;
-mod node;
-mod pipeline;
-mod policy;
-mod procedures;
-mod request;
-mod request_ids;
-mod router;
+mod keys;
+mod lua_value;
+mod options;
+mod params;
+pub mod raw;
 mod scan;
-mod security;
-mod shard_map;
-mod sql;
-mod sql_parts;
-mod streams;
-mod verify;
+pub mod sql;
+mod transaction;
+mod transport;
+mod watch;
 
-pub use changes::Changes;
+pub use batch::{Batch, BatchResult};
+pub use call::CallOptions;
 pub use client::Client;
 pub use config::ClientConfig;
 pub use credentials::{Authorization, Credentials};
-pub use error::ClientError;
-pub use logs::{LogEvent, Logs};
-pub use pipeline::{PipelineReceiver, PipelineSender};
+pub use entry::Entry;
+pub use error::{ClientError, Result};
+pub use lua_value::LuaValue;
+pub use options::{Condition, Consistency, PutOptions};
+pub use params::Params;
 pub use scan::Scan;
-pub use sql_parts::SqlParts;
+pub use transaction::{Compare, Operation, OperationResult, Transaction, TransactionOutcome};
+pub use watch::{Event, Watch};
 
+pub use bytes::Bytes;
 pub use cirrus_proto::{Advice, Failure, Reason, json, v1};

@@ -1,138 +1,119 @@
-//! A scan as a stream of pairs. If the node that serves it is lost, another node continues the scan.
+//! Reads many keys in order.
 
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::ops::Bound;
 
-use bytes::{BufMut as _, BytesMut};
-use cirrus_proto::v1::{KeyValuePair, ScanRequest, ScanResponse};
-use futures::Stream;
-use futures::stream::{self, BoxStream, StreamExt as _};
-use tokio::time::{Instant, timeout_at};
-use tonic::{Request, Streaming};
+use bytes::Bytes;
+use cirrus_proto::v1::ScanRequest;
+use futures::{Stream, StreamExt as _, stream};
 
-use crate::attempt::{next_message, open_stream};
-use crate::client::Retry;
-use crate::node::Node;
-use crate::policy::Trouble;
-use crate::request::Route;
-use crate::{Client, ClientError};
+use crate::entry::owned;
+use crate::raw::{Pairs, RawClient};
+use crate::{Consistency, Entry, Result};
 
-const SCAN: &str = "/cirrus.v1.KeyValue/Scan";
-
-/// A stream of pairs in key order. It ends after an error.
+/// The entries of [`Client::scan`](crate::Client::scan) and [`Client::scan_prefix`](crate::Client::scan_prefix), in key order.
+///
+/// A scan is no snapshot: it reads the shards page by page, and the client's timeout applies to each page. If a node is lost, another one
+/// continues after the last entry.
+#[must_use = "a scan reads nothing until it is asked for entries"]
 pub struct Scan {
-    pages: BoxStream<'static, Result<Vec<KeyValuePair>, ClientError>>,
-    page: std::vec::IntoIter<KeyValuePair>,
+    client: RawClient,
+    request: ScanRequest,
+    /// The number of entries that may still be returned. `None`: all.
+    remaining: Option<u64>,
+    /// The key of the entry that was returned last.
+    last: Option<Bytes>,
+    pairs: Option<Pairs>,
 }
 
 impl Scan {
-    pub(crate) fn new(client: Client, request: ScanRequest) -> Self {
-        let progress = Progress { limited: request.limit > 0, client, request, open: None, ended: false };
-        Scan { pages: stream::unfold(progress, next_page).boxed(), page: Vec::new().into_iter() }
+    pub(crate) fn of_prefix(client: RawClient, prefix: Bytes, consistency: Consistency) -> Scan {
+        let request = ScanRequest { prefix, consistency: consistency.to_field(), ..Default::default() };
+        Scan { client, request, remaining: None, last: None, pairs: None }
     }
 
-    /// Reads all remaining pairs.
-    pub async fn collect(mut self) -> Result<Vec<KeyValuePair>, ClientError> {
-        let mut pairs: Vec<KeyValuePair> = self.page.collect();
-        while let Some(page) = self.pages.next().await {
-            pairs.extend(page?);
-        }
-        Ok(pairs)
-    }
-}
-
-impl Stream for Scan {
-    type Item = Result<KeyValuePair, ClientError>;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        loop {
-            if let Some(pair) = self.page.next() {
-                return Poll::Ready(Some(Ok(pair)));
-            }
-            match ready!(self.pages.poll_next_unpin(cx)) {
-                Some(Ok(page)) => self.page = page.into_iter(),
-                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
-                None => return Poll::Ready(None),
-            }
-        }
-    }
-}
-
-/// The progress of a scan. `request` always asks for the remaining pairs.
-struct Progress {
-    client: Client,
-    request: ScanRequest,
-    limited: bool,
-    open: Option<(Arc<Node>, Streaming<ScanResponse>)>,
-    ended: bool,
-}
-
-async fn next_page(mut progress: Progress) -> Option<(Result<Vec<KeyValuePair>, ClientError>, Progress)> {
-    if progress.ended {
-        return None;
-    }
-    match progress.read_page().await {
-        Ok(Some(page)) => {
-            progress.advance(&page);
-            Some((Ok(page), progress))
-        }
-        Ok(None) => None,
-        Err(error) => {
-            progress.ended = true;
-            Some((Err(error), progress))
-        }
-    }
-}
-
-impl Progress {
-    async fn read_page(&mut self) -> Result<Option<Vec<KeyValuePair>>, ClientError> {
-        let mut retry = self.client.retry(false, true);
-        let mut node = match &self.open {
-            Some((node, _)) => Arc::clone(node),
-            None => self.client.router().choose(Route::Any, None),
+    pub(crate) fn of_range(
+        client: RawClient,
+        start: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+        consistency: Consistency,
+    ) -> Scan {
+        let start = match start {
+            Bound::Included(key) => owned(key),
+            Bound::Excluded(key) => successor(key),
+            Bound::Unbounded => Bytes::new(),
         };
-        loop {
-            match self.try_page(&node, &retry).await {
-                Ok(page) => return Ok(page.map(|page| page.pairs)),
-                Err(trouble) => {
-                    self.open = None;
-                    node = self.client.recover(&mut retry, Route::Any, &node, trouble).await?;
-                }
-            }
-        }
-    }
-
-    /// Reads the next page from `node`, over the open stream or a new one.
-    async fn try_page(&mut self, node: &Arc<Node>, retry: &Retry) -> Result<Option<ScanResponse>, Trouble> {
-        let started = Instant::now();
-        let limit = retry.deadline.saturating_duration_since(started);
-        let next = async {
-            if self.open.is_none() {
-                let pages = open_stream(node, limit, SCAN, Request::new(self.request.clone())).await?;
-                self.open = Some((Arc::clone(node), pages));
-            }
-            match &mut self.open {
-                Some((_, pages)) => next_message(pages).await,
-                None => Ok(None),
-            }
+        let end = match end {
+            Bound::Included(key) => Some(successor(key)),
+            Bound::Excluded(key) => Some(owned(key)),
+            Bound::Unbounded => None,
         };
-        match timeout_at(retry.deadline, next).await {
-            Ok(page) => page,
-            Err(_) => Err(Trouble::TimedOut(limit)),
+        // An empty range is not sent, because the protocol takes an empty end for no end at all.
+        let remaining = end.as_ref().is_some_and(|end| *end <= start).then_some(0);
+        let (end, consistency) = (end.unwrap_or_default(), consistency.to_field());
+        Scan {
+            client,
+            request: ScanRequest { start, end, consistency, ..Default::default() },
+            remaining,
+            last: None,
+            pairs: None,
         }
     }
 
-    fn advance(&mut self, page: &[KeyValuePair]) {
-        let Some(last) = page.last() else { return };
-        // Continue with the first possible key after the last one.
-        let mut start = BytesMut::with_capacity(last.key.len() + 1);
-        start.put_slice(&last.key);
-        start.put_u8(0);
-        self.request.start = start.freeze();
-        if self.limited {
-            self.request.limit = self.request.limit.saturating_sub(page.len() as u64);
-            self.ended = self.request.limit == 0;
+    /// Ends the scan after at most this many further entries.
+    pub fn limit(mut self, entries: u64) -> Scan {
+        self.remaining = Some(self.remaining.map_or(entries, |remaining| remaining.min(entries)));
+        self
+    }
+
+    /// Leaves the values out. This has no effect after the first entry was read.
+    pub fn keys_only(mut self) -> Scan {
+        self.request.keys_only = true;
+        self
+    }
+
+    /// Returns the next entry, or `None` after the last one. After an error, a later call tries again at the same key.
+    pub async fn next(&mut self) -> Result<Option<Entry>> {
+        let limit = match self.remaining {
+            Some(0) => return Ok(None),
+            remaining => remaining.unwrap_or(0),
+        };
+        let pairs = self.pairs.get_or_insert_with(|| {
+            let start = self.last.as_deref().map_or_else(|| self.request.start.clone(), successor);
+            self.client.scan(ScanRequest { start, limit, ..self.request.clone() })
+        });
+        match pairs.next().await {
+            Some(Ok(pair)) => {
+                self.remaining = self.remaining.map(|remaining| remaining - 1);
+                self.last = Some(pair.key.clone());
+                Ok(Some(Entry::from_pair(pair)))
+            }
+            Some(Err(error)) => {
+                self.pairs = None;
+                Err(error)
+            }
+            None => {
+                self.remaining = Some(0);
+                Ok(None)
+            }
         }
     }
+
+    /// Reads all remaining entries into memory.
+    pub async fn collect(mut self) -> Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        while let Some(entry) = self.next().await? {
+            entries.push(entry);
+        }
+        Ok(entries)
+    }
+
+    /// Returns the remaining entries as a stream, which ends after an error.
+    pub fn into_stream(self) -> impl Stream<Item = Result<Entry>> + Send + Unpin {
+        Box::pin(stream::try_unfold(self, |mut scan| async move { Ok(scan.next().await?.map(|entry| (entry, scan))) }))
+    }
+}
+
+/// Returns the first possible key after this one.
+fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
 }

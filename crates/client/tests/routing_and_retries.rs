@@ -51,10 +51,10 @@ async fn the_map_from_one_endpoint_leads_straight_to_the_leader() {
     let (first, second) = (FakeNode::start(), FakeNode::start());
     form_cluster(&[&first, &second], 1);
     let client = Client::connect(config(&[&first])).await.unwrap();
-    assert_eq!(client.shard_count(), 1);
-    assert_eq!(client.leader_address(b"k").as_ref(), Some(&second.address));
+    assert_eq!(client.raw().shard_count(), 1);
+    assert_eq!(client.raw().leader_address(b"k").as_ref(), Some(&second.address));
     for _ in 0..10 {
-        assert_eq!(client.put("k", "value").await.unwrap().version, 5);
+        assert_eq!(client.put("k", "value").await.unwrap(), 5);
     }
     assert_eq!((first.script().puts.len(), second.script().puts.len()), (0, 10));
 }
@@ -66,7 +66,7 @@ async fn a_refusal_that_names_the_leader_is_followed_at_once() {
     client.put("k", "v").await.unwrap();
     client.put("k", "v").await.unwrap();
     assert_eq!((first.script().puts.len(), second.script().puts.len()), (1, 2));
-    assert_eq!(client.leader_address(b"k").as_ref(), Some(&second.address));
+    assert_eq!(client.raw().leader_address(b"k").as_ref(), Some(&second.address));
 }
 
 #[tokio::test]
@@ -109,7 +109,7 @@ async fn a_write_survives_the_end_of_its_node() {
     writer.await.unwrap().unwrap();
     assert_eq!(first.script().puts, second.script().puts);
     // The dead node refuses connections, so requests go to the other one.
-    assert!(client.get("k").await.unwrap().found);
+    assert!(client.get("k").await.unwrap().is_some());
 }
 
 #[tokio::test]
@@ -159,7 +159,7 @@ async fn without_request_ids_a_write_that_may_have_happened_is_not_sent_again() 
     assert!(first.script().puts.iter().all(|put| put.request_id.is_none()));
 
     // A write that certainly had no effect is still sent again.
-    assert!(client.put("k", "v").await.unwrap().applied);
+    client.put("k", "v").await.unwrap();
     assert_eq!(second.script().puts.len(), 1);
 }
 
@@ -234,7 +234,7 @@ async fn a_callers_own_request_id_is_never_changed() {
     first.then(refused_by_clock(DAY_MS));
     let request_id = Some(v1::RequestId { client_id: "own".into(), sequence: 7, ..Default::default() });
     let call = v1::PutRequest { key: "k".into(), request_id: request_id.clone(), ..Default::default() };
-    let error = client.put_with(call).await.unwrap_err();
+    let error = client.raw().send(call).await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::RequestIdExpired));
     assert_eq!(first.script().puts.len(), 1);
     assert_eq!(Some(last_id(&first)), request_id);
@@ -257,7 +257,7 @@ async fn connecting_finds_the_one_endpoint_of_many_that_answers() {
     form_cluster(&[&node], 0);
     // Nobody listens on these reserved ports.
     let endpoints = (2..10).map(|port| format!("127.0.0.1:{port}")).chain([node.address.clone()]).collect();
-    assert!(Client::connect(ClientConfig { endpoints, ..config(&[&node]) }).await.unwrap().shard_count() > 0);
+    assert!(Client::connect(ClientConfig { endpoints, ..config(&[&node]) }).await.unwrap().raw().shard_count() > 0);
 }
 
 #[tokio::test]
@@ -274,7 +274,7 @@ async fn connecting_waits_for_a_node_that_is_only_slow() {
         }
     });
     let config = ClientConfig { endpoints, connect_timeout: Duration::from_millis(300), ..config(&[&node]) };
-    assert!(Client::connect(config).await.unwrap().shard_count() > 0);
+    assert!(Client::connect(config).await.unwrap().raw().shard_count() > 0);
 }
 
 #[tokio::test]
@@ -292,12 +292,12 @@ async fn a_node_that_freezes_is_noticed_by_its_pings_and_gone_round() {
     .unwrap();
     first.then(Step::Freeze);
     let started = Instant::now();
-    assert!(client.get("k").await.unwrap().found);
+    assert!(client.get("k").await.unwrap().is_some());
     assert!(started.elapsed() < Duration::from_secs(10), "took {:?}", started.elapsed());
     // The kernel still accepts connections for the frozen node, but requests no longer wait for it. That would take 20 s.
     let started = Instant::now();
     for _ in 0..20 {
-        assert!(client.get("k").await.unwrap().found);
+        assert!(client.get("k").await.unwrap().is_some());
     }
     assert!(started.elapsed() < Duration::from_secs(10), "took {:?}", started.elapsed());
     assert!(second.script().gets >= 21);
@@ -315,7 +315,7 @@ async fn many_failing_requests_cause_few_refreshes_and_the_new_leader_is_found()
     for answer in futures::future::join_all(requests).await {
         answer.unwrap();
     }
-    until("the map is refreshed", || client.leader_address(b"k").as_ref() == Some(&second.address)).await;
+    until("the map is refreshed", || client.raw().leader_address(b"k").as_ref() == Some(&second.address)).await;
     let asked = first.script().statuses + second.script().statuses - before;
     assert!(asked <= 2 * 10, "{asked} status requests for 100 failures");
 }
@@ -324,12 +324,12 @@ async fn many_failing_requests_cause_few_refreshes_and_the_new_leader_is_found()
 async fn a_leader_that_comes_back_is_used_again() {
     let (mut first, second, client) = two_nodes(0).await;
     first.kill();
-    assert!(client.get("k").await.unwrap().found);
+    assert!(client.get("k").await.unwrap().is_some());
     let back = FakeNode::start_again(&first.address);
     form_cluster(&[&back, &second], 0);
     let deadline = Instant::now() + Duration::from_secs(5);
     while back.script().gets == 0 {
-        assert!(client.get("k").await.unwrap().found);
+        assert!(client.get("k").await.unwrap().is_some());
         assert!(Instant::now() < deadline, "requests still go round the leader");
     }
 }
@@ -358,7 +358,7 @@ async fn endpoints_that_nobody_answers_are_an_error_that_names_one() {
     let address = gone.address.clone();
     gone.kill();
     let error = Client::connect(ClientConfig::new([address.clone()])).await.err().unwrap();
-    assert_eq!(error.code, tonic::Code::Unavailable);
+    assert!(error.is_unavailable());
     assert!(error.message.contains(&address), "{error}");
 }
 
@@ -376,7 +376,7 @@ async fn a_scan_goes_on_behind_the_last_pair_read() {
         node.then(Step::PagesThenStatus(vec![page(&["c"])], Status::unavailable("gone")));
     }
     let request = v1::ScanRequest { limit: 4, keys_only: true, ..Default::default() };
-    let pairs: Vec<_> = client.scan(request).map(|pair| pair.unwrap().key).take(4).collect().await;
+    let pairs: Vec<_> = client.raw().scan(request).map(|pair| pair.unwrap().key).take(4).collect().await;
     assert_eq!(pairs, ["a", "b", "a", "b"], "each node's script starts with the same page");
     let mut scans = [first.script().scans.clone(), second.script().scans.clone()].concat();
     scans.sort_by_key(|scan| std::cmp::Reverse(scan.limit));
@@ -389,9 +389,9 @@ async fn a_scan_goes_on_behind_the_last_pair_read() {
 async fn values_larger_than_the_flow_control_windows_arrive_whole() {
     let (_first, second, client) = two_nodes(1).await;
     let value = vec![7u8; 3 * 1024 * 1024];
-    let answers = futures::future::join_all((0..8).map(|_| client.put("k", value.clone()))).await;
+    let answers = futures::future::join_all((0..8).map(|_| client.put("k", &value))).await;
     for answer in answers {
-        assert_eq!(answer.unwrap().version, value.len() as u64);
+        assert_eq!(answer.unwrap(), value.len() as u64);
     }
     assert_eq!(second.script().puts.len(), 8);
 }
@@ -399,7 +399,7 @@ async fn values_larger_than_the_flow_control_windows_arrive_whole() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pipeline_carries_more_than_its_windows_in_both_directions() {
     let (_first, second, client) = two_nodes(1).await;
-    let (sender, mut receiver) = client.pipeline_to(&second.address).await.unwrap();
+    let (sender, mut receiver) = client.raw().pipeline_to(&second.address).await.unwrap();
     const REQUESTS: u64 = 20_000;
     let writer = tokio::spawn(async move {
         for id in 0..REQUESTS {
@@ -420,7 +420,7 @@ async fn a_pipeline_carries_more_than_its_windows_in_both_directions() {
 #[tokio::test]
 async fn giving_up_a_pipelines_answers_ends_its_sender() {
     let (_first, second, client) = two_nodes(1).await;
-    let (sender, receiver) = client.pipeline_to(&second.address).await.unwrap();
+    let (sender, receiver) = client.raw().pipeline_to(&second.address).await.unwrap();
     drop(receiver);
     let request = v1::PipelineRequest { id: 1, request: None };
     let deadline = Instant::now() + Duration::from_secs(5);

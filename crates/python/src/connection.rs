@@ -92,7 +92,7 @@ impl Connection {
     fn get(&self, key: Raw, consistency_name: Option<&str>) -> PyResult<Request> {
         let client = self.client()?;
         let request = GetRequest { key: key.0, consistency: consistency(consistency_name)? };
-        Ok(Request::new(async move { client.get_with(request).await }, |py, answer| {
+        Ok(Request::new(async move { client.raw().send(request).await }, |py, answer| {
             if !answer.found {
                 return Ok(py.None());
             }
@@ -118,7 +118,7 @@ impl Connection {
         let ttl_ms = ttl_ms(ttl)?;
         let request = PutRequest { key: key.0, value: value.0, ttl_ms, flags, condition, request_id: None };
         let work = async move {
-            let answer = client.put_with(request).await?;
+            let answer = client.raw().send(request).await?;
             if answer.applied { Ok(answer.version) } else { Err(Failure::condition_failed(answer.version).into()) }
         };
         Ok(Request::new(work, |py, version| version.into_py_any(py)))
@@ -130,7 +130,7 @@ impl Connection {
         let condition = condition(false, false, if_version)?;
         let request = DeleteRequest { key: key.0, condition, request_id: None };
         let work = async move {
-            let answer = client.delete_with(request).await?;
+            let answer = client.raw().send(request).await?;
             match (answer.deleted, if_version) {
                 (false, Some(_)) => Err(Failure::condition_failed(answer.version).into()),
                 (deleted, _) => Ok(deleted),
@@ -144,7 +144,7 @@ impl Connection {
         let client = self.client()?;
         let delta = whole(delta, "delta")?;
         let request = IncrementRequest { key: key.0, delta, ttl_ms: ttl_ms(ttl)?, request_id: None };
-        let work = async move { client.increment_with(request).await };
+        let work = async move { client.raw().send(request).await };
         Ok(Request::new(work, |py, answer| answer.value.into_py_any(py)))
     }
 
@@ -168,7 +168,7 @@ impl Connection {
             keys_only,
             consistency: consistency(consistency_name)?,
         };
-        Ok(Pages::new(self.client()?.scan(request), keys_only))
+        Ok(Pages::new(self.client()?.raw().scan(request), keys_only))
     }
 
     /// Returns the procedure's result.
@@ -193,14 +193,14 @@ impl Connection {
             consistency: consistency(consistency_name)?,
             ..Default::default()
         };
-        let work = async move { client.call_with(request).await };
+        let work = async move { client.raw().send(request).await };
         Ok(Request::new(work, move |py, answer| from_lua(py, answer.value.unwrap_or_default(), as_bytes)))
     }
 
     /// Returns the library's new version.
     fn upload(&self, name: String, source: Raw) -> PyResult<Request> {
         let client = self.client()?;
-        let work = async move { client.upload_library(name, source.0).await };
+        let work = async move { client.admin().upload_library(name, source.0).await };
         Ok(Request::new(work, |py, library| library.version.into_py_any(py)))
     }
 
@@ -210,7 +210,7 @@ impl Connection {
         let database = Some(SqlDatabase { dbfile, user: user.0, dbname });
         let statements = statements.into_iter().map(|statement| statement.0).collect();
         let request = SqlExecuteRequest { database, statements, request_id: None };
-        let work = async move { client.execute_sql_with(request).await };
+        let work = async move { client.raw().send(request).await };
         Ok(Request::new(work, |py, answer| results(py, answer.results)))
     }
 
@@ -227,7 +227,7 @@ impl Connection {
         let database = Some(SqlDatabase { dbfile, user: user.0, dbname });
         let request =
             SqlQueryRequest { database, statements: vec![statement.0], consistency: consistency(consistency_name)? };
-        let work = async move { client.query_sql(request).await };
+        let work = async move { client.raw().send(request).await };
         Ok(Request::new(work, |py, answer| results(py, answer.results)))
     }
 }

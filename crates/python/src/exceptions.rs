@@ -14,7 +14,7 @@ fn build<'py>(py: Python<'py>, error: &ClientError) -> PyResult<Bound<'py, PyAny
     for (name, value) in error.failure.iter().flat_map(|failure| &failure.metadata) {
         metadata.set_item(name, value)?;
     }
-    let code = cirrus_proto::code_name(error.code);
+    let code = error.code_name();
     let may_pass = match &error.failure {
         Some(failure) => matches!(failure.advice(), Advice::Retry | Advice::RetryElsewhere | Advice::OutcomeUnknown),
         // No node reported a failure, so only the status code is known.

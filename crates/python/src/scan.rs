@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use cirrus_client::ClientError;
+use cirrus_client::raw::Pairs;
 use cirrus_client::v1::KeyValuePair;
-use cirrus_client::{ClientError, Scan};
 use futures::StreamExt as _;
 use futures::stream::ReadyChunks;
 use pyo3::prelude::*;
@@ -24,13 +25,13 @@ pub(crate) struct Pages {
 }
 
 struct Progress {
-    pairs: ReadyChunks<Scan>,
+    pairs: ReadyChunks<Pairs>,
     /// An error that ended the scan. It is raised only after the pairs that arrived before it have been returned.
     failed: Option<ClientError>,
 }
 
 impl Pages {
-    pub(crate) fn new(scan: Scan, keys_only: bool) -> Self {
+    pub(crate) fn new(scan: Pairs, keys_only: bool) -> Self {
         let progress = Progress { pairs: scan.ready_chunks(PAGE), failed: None };
         Pages { scan: OfProcess::new(Arc::new(Mutex::new(progress))), keys_only }
     }

@@ -77,7 +77,7 @@ pub(crate) async fn run(client: Client, writer: usize, progress: Arc<Progress>) 
             ttl_ms: lives.as_millis() as u64,
             ..PutRequest::default()
         };
-        if let Err(error) = client.put_with(put).await {
+        if let Err(error) = client.raw().send(put).await {
             count_refusal(&error);
             continue;
         }
@@ -86,9 +86,9 @@ pub(crate) async fn run(client: Client, writer: usize, progress: Arc<Progress>) 
         let mut left = 8;
         while left > 0 && !progress.is_healed.load(Ordering::Relaxed) {
             let began = now();
-            if let Ok(read) = client.get(value.key.clone()).await {
-                value.reads.push((began, now(), read.found));
-                left -= usize::from(!read.found);
+            if let Ok(read) = client.get(&value.key).await {
+                value.reads.push((began, now(), read.is_some()));
+                left -= usize::from(read.is_none());
             }
             tokio::time::sleep(Duration::from_millis(400)).await;
         }

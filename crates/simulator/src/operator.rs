@@ -61,6 +61,7 @@ impl Operator {
         self.insist(&format!("node {node_id} is drained"), async || {
             let plan = self
                 .client
+                .admin()
                 .drain_node(DrainNodeRequest { node_id, ..Default::default() })
                 .await?
                 .plan
@@ -89,6 +90,7 @@ impl Operator {
         self.insist(&format!("node {node_id} is removed"), async || {
             let plan = self
                 .client
+                .admin()
                 .remove_node(RemoveNodeRequest { node_id, ..Default::default() })
                 .await?
                 .plan

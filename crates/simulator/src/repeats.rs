@@ -27,9 +27,8 @@ impl Repeated {
     pub(crate) async fn check(repeated: &Repeated, client: &Client) -> Result<()> {
         let Repeated { key, answers } = repeated;
         ensure!(answers.iter().all(|sum| *sum == 1), "the increment of {key} was answered with {answers:?}");
-        let found =
-            within(Duration::from_secs(120), "a key is read", async || Ok(client.get(key.clone()).await?)).await?;
-        let count = if found.found { std::str::from_utf8(&found.value)?.parse::<i64>()? } else { 0 };
+        let found = within(Duration::from_secs(120), "a key is read", async || Ok(client.get(&key).await?)).await?;
+        let count = std::str::from_utf8(found.as_deref().unwrap_or(b"0"))?.parse::<i64>()?;
         ensure!(
             count <= 1 && (count == 1 || answers.is_empty()),
             "{key} was incremented {count} times, answers {answers:?}"
@@ -62,8 +61,7 @@ pub(crate) async fn run(
         for _ in 0..3 {
             // Another client reaches the shard through other nodes and connections.
             let other = Client::connect(config.clone()).await.unwrap_or_else(|_| client.clone());
-            let (one, two) =
-                tokio::join!(client.increment_with(request.clone()), other.increment_with(request.clone()));
+            let (one, two) = tokio::join!(client.raw().send(request.clone()), other.raw().send(request.clone()));
             for answered in [one, two] {
                 match answered {
                     Ok(answer) => answers.push(answer.value),

@@ -80,7 +80,7 @@ async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
     let client = within(PATIENCE, "a client connects", async || Ok(Client::connect(config.clone()).await?)).await?;
     let upload = async |name: &str, source: &str| {
         within(PATIENCE, "a library is uploaded", async || {
-            Ok(client.upload_library(name.to_owned(), source.to_owned()).await?)
+            Ok(client.admin().upload_library(name.to_owned(), source.to_owned()).await?)
         })
         .await
     };
@@ -94,7 +94,8 @@ async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
         missed_ticks: MissedTicks::CatchUp.into(),
         ..Default::default()
     };
-    within(PATIENCE, "a schedule is created", async || Ok(client.schedule_procedure(schedule.clone()).await?)).await?;
+    within(PATIENCE, "a schedule is created", async || Ok(client.admin().schedule_procedure(schedule.clone()).await?))
+        .await?;
 
     within(PATIENCE, "a setting is changed", async || {
         set(&client, "replace_after_seconds", settings.replace_after_seconds).await
@@ -166,8 +167,8 @@ pub(crate) async fn check_replicas(client: &Client, replicas_min: usize) -> Resu
 
 /// Checks that every shard accepts new data again.
 pub(crate) async fn check_writes(client: &Client) -> Result<()> {
-    within(PATIENCE, "the shard map is read", async || Ok(client.refresh().await?)).await?;
-    for (shard_id, slots) in client.shard_map().context("no shard map")?.shards() {
+    within(PATIENCE, "the shard map is read", async || Ok(client.raw().refresh().await?)).await?;
+    for (shard_id, slots) in client.raw().shard_map().context("no shard map")?.shards() {
         let mut keys = (0..u32::MAX).map(|nth| format!("last-{nth}"));
         let key = keys.find(|key| slots.has_key(key.as_bytes())).context("a key")?;
         let what = format!("shard {shard_id} accepts a write");
@@ -199,11 +200,10 @@ async fn read_all(client: &Client, keys: &[String], recorder: &Recorder) -> Resu
     for key in keys {
         within(PATIENCE, "a key is read", async || {
             let invocation = recorder.invoke(usize::MAX, key, Operation::Get);
-            let found = client.get(key.clone()).await;
+            let found = client.get(key).await;
             let ending = match &found {
                 Ok(found) => {
-                    let value = std::str::from_utf8(&found.value)?;
-                    let value = if found.found { Some(value.parse()?) } else { None };
+                    let value = found.as_deref().map(std::str::from_utf8).transpose()?.map(str::parse).transpose()?;
                     Ending::Answered(Outcome::Value(value))
                 }
                 Err(_) => Ending::Refused,
@@ -231,17 +231,17 @@ async fn check_schedule(client: &Client) -> Result<()> {
     // The count is exact if no tick runs while it is read.
     let (runs, counted) = within(PATIENCE, "the count is read between two ticks", async || {
         let runs = schedule_progress(client).await?.runs;
-        let counted: u64 = std::str::from_utf8(&client.get("{ticks}ticks").await?.value)?.parse()?;
+        let counted: u64 = std::str::from_utf8(&client.get("{ticks}ticks").await?.unwrap_or_default())?.parse()?;
         ensure!(schedule_progress(client).await?.runs == runs, "another tick ran");
         Ok((runs, counted))
     })
     .await?;
     ensure!(counted == runs, "the schedule ran {runs} times, and its procedure {counted} times");
-    within(PATIENCE, "the schedule is deleted", async || Ok(client.delete_schedule("ticks").await?)).await?;
+    within(PATIENCE, "the schedule is deleted", async || Ok(client.admin().delete_schedule("ticks").await?)).await?;
     Ok(())
 }
 
 async fn schedule_progress(client: &Client) -> Result<ScheduleProgress> {
-    let status = client.list_schedules().await?.schedules.pop().context("there is no schedule")?;
+    let status = client.admin().list_schedules().await?.schedules.pop().context("there is no schedule")?;
     status.progress.context("its shard did not report its progress")
 }

@@ -1,5 +1,6 @@
 //! Runs the statements of SQL logic tests on a cluster.
 
+use crate::sql::execute_request;
 use cirrus_client::{Client, ClientError};
 use cirrus_proto::Reason;
 use cirrus_proto::v1::{SqlCell, SqlDatabase, SqlQueryRequest, SqlResult, SqlStatement, sql_cell};
@@ -42,19 +43,21 @@ impl CirrusDatabase {
             }
         }
         let statements = before.iter().map(String::as_str).chain([sql]).map(statement).collect();
-        let answered = self.runtime.block_on(self.client.execute_sql(self.database.clone(), statements));
+        let answered =
+            self.runtime.block_on(self.client.raw().send(execute_request(self.database.clone(), statements)));
         asked(answered.map(|answer| answer.results))
     }
 
     fn query(&self, sql: &str) -> Result<Vec<SqlResult>, ClientError> {
         let database = Some(self.database.clone());
         let request = SqlQueryRequest { database, statements: vec![statement(sql)], ..Default::default() };
-        Ok(self.runtime.block_on(self.client.query_sql(request))?.results)
+        Ok(self.runtime.block_on(self.client.raw().send(request))?.results)
     }
 
     /// Removes the database if it exists.
     pub(super) fn remove(&self) -> Result<(), ClientError> {
-        match self.runtime.block_on(self.client.remove_database(self.database.clone())) {
+        let database = self.client.database(&self.database.user, &self.database.dbname);
+        match self.runtime.block_on(database.in_dbfile(self.database.dbfile).remove()) {
             Err(error) if error.reason() == Some(Reason::DatabaseNotFound) => Ok(()),
             removed => removed,
         }
@@ -81,7 +84,7 @@ fn asked(answered: Result<Vec<SqlResult>, ClientError>) -> Result<Asked, ClientE
         (Some(Reason::SqlInvalid | Reason::SqlConstraint), Some(message)) => Ok(Asked::Answered(Err(message))),
         (Some(Reason::SqlNotAllowed), _) => Ok(Asked::NotAllowed(error.to_string())),
         // The outcome is known: the statement failed.
-        (Some(_), _) if !error.outcome_unknown && error.code != tonic::Code::Unavailable => {
+        (Some(_), _) if !error.outcome_unknown && !error.is_unavailable() => {
             Ok(Asked::Answered(Err(error.to_string())))
         }
         _ => Err(error),

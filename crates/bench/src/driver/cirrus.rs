@@ -16,8 +16,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use cirrus_client::{Authorization, Client, ClientConfig, ClientError};
-use cirrus_proto::v1::StatusRequest;
 use cirrus_proto::v1::cluster_client::ClusterClient;
+use cirrus_proto::v1::{CallRequest, GetRequest, PutRequest, StatusRequest};
 use tokio::task::JoinHandle;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
@@ -69,18 +69,18 @@ impl CirrusDriver {
         config.connections_per_node = connections;
         let client = patiently(patience, &format!("cirrus at {}", endpoints.join(",")), async || {
             let client = Client::connect(config.clone()).await?;
-            let status = client.status().await?;
+            let status = client.admin().status().await?;
             anyhow::ensure!(status.shards.len() > 1, "the cluster has no shards yet");
             let leaderless = status.shards.iter().filter(|shard| shard.leader_node_id == 0).count();
             anyhow::ensure!(leaderless == 0, "{leaderless} shards have no leader yet");
             // The client fetched its shard map when it connected, so the map may still lack some leaders.
-            client.refresh().await?;
+            client.raw().refresh().await?;
             Ok(client)
         })
         .await?;
         let authorized = |channel| Connection::new(channel, config.authorization.clone());
         let mut channels = Vec::new();
-        for address in client.addresses() {
+        for address in client.raw().addresses() {
             let all = grpc::connections(&config.connector, &address, connections)?;
             channels.push((address, all.into_iter().map(authorized).collect()));
         }
@@ -89,7 +89,7 @@ impl CirrusDriver {
             loop {
                 tokio::time::sleep(REFRESH_INTERVAL).await;
                 // Ignore an error: if no node answers, the requests fail as well, and those failures are counted.
-                drop(refreshed.refresh().await);
+                drop(refreshed.raw().refresh().await);
             }
         });
         Ok(CirrusDriver { client, channels, refresher, script_us: Arc::default() })
@@ -118,7 +118,7 @@ impl Driver for CirrusDriver {
 
     async fn prepare(&self, operation: Operation) -> anyhow::Result<()> {
         if operation == Operation::Call {
-            let upload = self.client.upload_library(LIBRARY, LIBRARY_SOURCE);
+            let upload = self.client.admin().upload_library(LIBRARY, LIBRARY_SOURCE);
             upload.await.with_context(|| format!("uploading library {LIBRARY:?}"))?;
         }
         Ok(())
@@ -147,18 +147,20 @@ pub(crate) struct CirrusSession {
     script_us: Arc<AtomicU64>,
 }
 
+// The everyday methods of the client would copy each key and value.
 impl Session for CirrusSession {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OperationError> {
-        require_applied(self.client.put(key, value).await?.applied)
+        require_applied(self.client.raw().send(PutRequest { key, value, ..Default::default() }).await?.applied)
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<usize>, OperationError> {
-        let answer = self.client.get(key).await?;
+        let answer = self.client.raw().send(GetRequest { key, ..Default::default() }).await?;
         Ok(answer.found.then_some(answer.value.len()))
     }
 
     async fn call(&mut self, key: Bytes) -> Result<(), OperationError> {
-        let answer = self.client.call(PROCEDURE, key, vec![Bytes::from_static(b"1")]).await?;
+        let (procedure, args) = (PROCEDURE.to_owned(), vec![Bytes::from_static(b"1")]);
+        let answer = self.client.raw().send(CallRequest { procedure, key, args, ..Default::default() }).await?;
         self.script_us.fetch_add(answer.cpu_us, Relaxed);
         let sum = answer.result;
         match std::str::from_utf8(&sum).ok().and_then(|digits| digits.parse::<i64>().ok()) {

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use cirrus_client::Client;
 use cirrus_proto::v1::{
-    ReadConsistency, SqlCell, SqlDatabase, SqlPutSchemaRequest, SqlQueryRequest, SqlStatement, sql_cell,
+    ReadConsistency, SqlCell, SqlDatabase, SqlExecuteRequest, SqlPutSchemaRequest, SqlQueryRequest, SqlStatement,
+    sql_cell,
 };
 use tokio::task::JoinHandle;
 
@@ -29,7 +30,7 @@ impl CirrusDatabases {
     pub(crate) async fn new(driver: CirrusDriver, rows: u32) -> anyhow::Result<Self> {
         let client = driver.client();
         let schema = SqlPutSchemaRequest { dbname: DBNAME.to_owned(), ddl: DDL.to_owned(), ..Default::default() };
-        client.put_schema(schema).await.with_context(|| format!("declaring the schema of {DBNAME:?}"))?;
+        client.admin().put_schema(schema).await.with_context(|| format!("declaring the schema of {DBNAME:?}"))?;
         Ok(CirrusDatabases { driver: Arc::new(driver), client, rows })
     }
 
@@ -39,7 +40,11 @@ impl CirrusDatabases {
 
     /// Runs statements, and returns the number of rows that they changed.
     async fn execute(&self, database: u32, statements: Vec<SqlStatement>) -> Result<u64, OperationError> {
-        let answer = self.client.execute_sql(named(database), statements).await?;
+        let answer = self
+            .client
+            .raw()
+            .send(SqlExecuteRequest { database: Some(named(database)), statements, request_id: None })
+            .await?;
         Ok(answer.results.iter().map(|result| result.affected_rows).sum())
     }
 }
@@ -63,7 +68,7 @@ impl Databases for CirrusDatabases {
             statements: vec![statement(SELECT, [integer(id.into())])],
             consistency: ReadConsistency::Linearizable.into(),
         };
-        let answer = self.client.query_sql(request).await?;
+        let answer = self.client.raw().send(request).await?;
         match answer.results.first().map_or(0, |result| result.rows.len()) {
             1 => Ok(()),
             rows => Err(OperationError::new("WRONG_RESULT", format!("{rows} rows with id {id}, not 1"))),

@@ -25,8 +25,9 @@ pub(crate) struct ClusterDisk {
 /// Adds up the sizes that the nodes report.
 pub(crate) async fn of_cluster(client: &Client) -> anyhow::Result<ClusterDisk> {
     let mut disk = ClusterDisk::default();
-    for address in client.addresses() {
-        let status = client.status_of(&address).await.with_context(|| format!("asking {address} for its status"))?;
+    for address in client.raw().addresses() {
+        let status =
+            client.admin().status_of(&address).await.with_context(|| format!("asking {address} for its status"))?;
         for shard in &status.shards {
             disk.state_bytes += shard.state_disk_bytes;
             disk.memory_bytes += shard.state_memory_bytes;
@@ -56,7 +57,7 @@ pub(crate) async fn settled(client: &Client, bound: Duration) -> anyhow::Result<
 /// Returns the average size of a database's pages before compression, in bytes. Uses at most the first thousand databases.
 pub(crate) async fn stored_bytes_each(client: &Client) -> anyhow::Result<f64> {
     let request = SqlListRequest { dbname: Some(DBNAME.to_owned()), page_size: 1000, ..Default::default() };
-    let page = client.list_databases(request).await?;
+    let page = client.admin().list_databases(request).await?;
     let bytes: u64 = page.databases.iter().map(|database| database.stored_bytes).sum();
     Ok(bytes as f64 / page.databases.len().max(1) as f64)
 }

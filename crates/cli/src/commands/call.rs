@@ -24,7 +24,7 @@ use crate::output::{self, argument_bytes, cell, insert_bytes};
 /// Calls a procedure. With text output, only the result goes to standard output; the details of a dry run or trace go to standard error.
 pub(super) async fn run(global: &Global, arguments: CallArguments) -> Outcome {
     let (dry_run, traced) = (arguments.dry_run, arguments.trace);
-    let answer = global.client().await?.call_with(request(arguments)?).await.map_err(explained)?;
+    let answer = global.client().await?.raw().send(request(arguments)?).await.map_err(explained)?;
     if let Some(failure) = &answer.failure {
         let error = CommandError::from(explained(Failure::from(failure.clone()).into()));
         return Err(match global.output {
@@ -65,20 +65,17 @@ fn print(answer: &CallResponse) -> io::Result<()> {
 }
 
 /// If the call failed only because of `--text-result`, explains this in the error's message.
-fn explained(error: ClientError) -> ClientError {
+fn explained(mut error: ClientError) -> ClientError {
     let returned = match &error.failure {
         Some(failure) if failure.reason == Reason::ProcedureReturnedNothing => failure.metadata.get("returned"),
         _ => None,
     };
-    match returned {
-        None => error,
-        Some(returned) => {
-            let message = format!(
-                "the procedure returned {returned}; with --text-result that counts as a failure, and nothing was written"
-            );
-            ClientError { message, ..error }
-        }
+    if let Some(returned) = returned {
+        error.message = format!(
+            "the procedure returned {returned}; with --text-result that counts as a failure, and nothing was written"
+        );
     }
+    error
 }
 
 fn request(arguments: CallArguments) -> Result<CallRequest, CommandError> {

@@ -16,7 +16,7 @@ pub(crate) async fn run(global: &Global, args: DeleteArgs) -> Outcome {
         args.if_version.map(|version| WriteCondition { kind: Some(write_condition::Kind::IfVersion(version)) });
     let conditional = condition.is_some();
     let request = DeleteRequest { key: argument_bytes(args.key), condition, request_id: None };
-    let answer = global.client().await?.delete_with(request).await?;
+    let answer = global.client().await?.raw().send(request).await?;
     let refused = conditional && !answer.deleted;
     match global.output {
         Format::Json => output::json(&json!({ "deleted": answer.deleted, "version": answer.version }))?,

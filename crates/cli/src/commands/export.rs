@@ -33,7 +33,7 @@ pub(super) async fn run(global: &Global) -> Outcome {
     let is_piped = !io::IsTerminal::is_terminal(&io::stdout());
     let spinner = if is_piped { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
     let mut export = Export { client: global.client().await?, out: BufWriter::new(io::stdout()), lines: 0, spinner };
-    let cluster_id = export.client.status().await?.cluster_id;
+    let cluster_id = export.client.admin().status().await?.cluster_id;
     export.write(&Line::Begin { format: FORMAT, cluster_id, at_ms: now_ms() })?;
     export.schemas().await?;
     export.libraries().await?;
@@ -57,9 +57,9 @@ impl Export {
     }
 
     async fn schemas(&mut self) -> Result<(), CommandError> {
-        let listed = self.client.list_schemas_with_dbfiles().await?;
+        let listed = self.client.admin().list_schemas_with_dbfiles().await?;
         for listed in listed.schemas {
-            let schema = self.client.get_schema(listed.dbname).await?;
+            let schema = self.client.admin().get_schema(listed.dbname).await?;
             let migrations = schema.migrations.into_iter().map(|one| Migration {
                 number: one.number,
                 sql: one.sql,
@@ -75,8 +75,8 @@ impl Export {
 
     async fn libraries(&mut self) -> Result<(), CommandError> {
         let (mut versions, mut states) = (Vec::new(), Vec::new());
-        for library in self.client.list_libraries().await? {
-            let listed = self.client.list_library_versions(library.name.clone()).await?;
+        for library in self.client.admin().list_libraries().await? {
+            let listed = self.client.admin().list_library_versions(library.name.clone()).await?;
             let (activation, limits) = (listed.activation.unwrap_or_default(), listed.limits.unwrap_or_default());
             versions.extend(listed.versions);
             states.push(Line::Library {
@@ -91,7 +91,7 @@ impl Export {
         // A version was uploaded after those that it requires.
         versions.sort_by_key(|library| (library.uploaded_at_ms, library.version));
         for library in versions {
-            let source = Text(self.client.get_library(library.name.clone(), library.version).await?.source);
+            let source = Text(self.client.admin().get_library(library.name.clone(), library.version).await?.source);
             let unnamed = library.requires.into_iter().filter(|required| required.written == required.name);
             let pins = unnamed.map(|required| Pin { name: required.name, version: required.version }).collect();
             let version =
@@ -108,7 +108,7 @@ impl Export {
     }
 
     async fn keys(&mut self) -> Result<(), CommandError> {
-        let mut pairs = self.client.scan(ScanRequest::default());
+        let mut pairs = self.client.raw().scan(ScanRequest::default());
         while let Some(pair) = pairs.try_next().await? {
             let mut line = pair_to_json(&pair, false);
             line["type"] = "key".into();
@@ -120,7 +120,7 @@ impl Export {
     async fn databases(&mut self) -> Result<(), CommandError> {
         let (client, mut request) = (self.client.clone(), SqlListRequest::default());
         loop {
-            let page = client.list_databases(request.clone()).await?;
+            let page = client.admin().list_databases(request.clone()).await?;
             let mut lines =
                 stream::iter(page.databases).map(|info| database(&client, info)).buffered(DATABASES_AT_ONCE);
             while let Some(line) = lines.try_next().await? {
@@ -134,7 +134,9 @@ impl Export {
     }
 
     async fn schedules(&mut self) -> Result<(), CommandError> {
-        for schedule in self.client.list_schedules().await?.schedules.into_iter().flat_map(|status| status.schedule) {
+        for schedule in
+            self.client.admin().list_schedules().await?.schedules.into_iter().flat_map(|status| status.schedule)
+        {
             self.write(&Line::Schedule {
                 catch_up: schedule.missed_ticks() == MissedTicks::CatchUp,
                 name: schedule.name,
@@ -175,7 +177,9 @@ pub(super) async fn file_and_migration(
     earlier: Option<u64>,
 ) -> Result<(Bytes, u64), ClientError> {
     let last_migration = || async {
-        Ok::<_, ClientError>(client.describe_database(database.clone()).await?.info.unwrap_or_default().migration)
+        Ok::<_, ClientError>(
+            client.admin().describe_database(database.clone()).await?.info.unwrap_or_default().migration,
+        )
     };
     let mut migration = match earlier {
         Some(migration) => migration,
@@ -183,7 +187,7 @@ pub(super) async fn file_and_migration(
     };
     loop {
         let request = SqlExportRequest { database: Some(database.clone()), ..Default::default() };
-        let file = client.export_database(request).await?;
+        let file = client.admin().export_database(request).await?;
         // If the database was upgraded meanwhile, the number may not belong to the file, and an import would repeat a migration.
         let now = last_migration().await?;
         if std::mem::replace(&mut migration, now) == now {

@@ -14,11 +14,11 @@ pub(crate) async fn run(global: &Global, args: GetArgs) -> Outcome {
     let answer = match args.at {
         None => {
             let request = GetRequest { key: key.clone(), consistency: ReadConsistency::from(args.consistency).into() };
-            global.client().await?.get_with(request).await?
+            global.client().await?.raw().send(request).await?
         }
         Some(at_ms) => {
             let request = HistoryGetRequest { key: key.clone(), moment: Some(Moment::at(at_ms)) };
-            let pair = global.client_for_the_past().await?.get_past(request).await?.pair;
+            let pair = global.client_for_the_past().await?.raw().send(request).await?.pair;
             let found = |KeyValuePair { value, version, expires_at_ms, flags, .. }| GetResponse {
                 found: true,
                 value,

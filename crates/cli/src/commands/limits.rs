@@ -20,7 +20,7 @@ pub(super) async fn run(
 ) -> Outcome {
     let client = global.client().await?;
     let limits = if concurrency.is_none() && cpu_percent.is_none() {
-        client.list_library_versions(&name).await?.limits.unwrap_or_default()
+        client.admin().list_library_versions(&name).await?.limits.unwrap_or_default()
     } else {
         let request = SetLibraryLimitsRequest {
             name: name.clone(),
@@ -29,7 +29,7 @@ pub(super) async fn run(
             set_by: author.name(),
             request_id: None,
         };
-        client.set_library_limits(request).await?
+        client.admin().set_library_limits(request).await?
     };
     match global.output {
         Format::Json => output::json(&object(&limits))?,

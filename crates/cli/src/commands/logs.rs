@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use cirrus_client::LogEvent;
+use cirrus_client::admin::LogEvent;
 use cirrus_client::v1::{FollowLogsRequest, FollowedNode, LogLevel, LogLine};
 use cirrus_proto::counted;
 use futures::StreamExt as _;
@@ -20,7 +20,7 @@ pub(super) async fn run(global: &Global, args: LogsArgs) -> Outcome {
         follow: args.follow,
         last: args.last,
     };
-    let mut events = global.client().await?.follow_logs(request);
+    let mut events = global.client().await?.admin().follow_logs(request);
     let mut lost = BTreeSet::new();
     while let Some(event) = events.next().await {
         let event = event?;

@@ -65,7 +65,7 @@ async fn upload(global: &Global, name: String, source: Vec<u8>, stage: bool, aut
         uploaded_by: author.name(),
         ..Default::default()
     };
-    let answer = global.client().await?.upload_library_with(request).await?;
+    let answer = global.client().await?.admin().upload_library_with(request).await?;
     let library = answer.library.unwrap_or_default();
     let activation = answer.activation.unwrap_or_default();
     match global.output {
@@ -96,7 +96,8 @@ async fn upload(global: &Global, name: String, source: Vec<u8>, stage: bool, aut
 }
 
 async fn list(global: &Global) -> Outcome {
-    let ListLibrariesResponse { libraries, limits } = global.client().await?.list_libraries_with_limits().await?;
+    let ListLibrariesResponse { libraries, limits } =
+        global.client().await?.admin().list_libraries_with_limits().await?;
     match global.output {
         Format::Json => {
             let objects = libraries.iter().map(|library| {
@@ -122,7 +123,7 @@ async fn list(global: &Global) -> Outcome {
 }
 
 async fn show(global: &Global, library: LibraryName) -> Outcome {
-    let answer = global.client().await?.get_library(library.name, library.version).await?;
+    let answer = global.client().await?.admin().get_library(library.name, library.version).await?;
     match global.output {
         Format::Table => output::bytes(&answer.source, !answer.source.ends_with(b"\n"))?,
         Format::Json => {
@@ -136,7 +137,7 @@ async fn show(global: &Global, library: LibraryName) -> Outcome {
 
 async fn delete(global: &Global, library: LibraryName) -> Outcome {
     let LibraryName { name, version } = library;
-    let deleted = global.client().await?.delete_library(&name, version).await?;
+    let deleted = global.client().await?.admin().delete_library(&name, version).await?;
     let what = if version == 0 { name } else { format!("{name} version {version}") };
     match global.output {
         Format::Json => output::json(&json!({ "deleted": deleted }))?,

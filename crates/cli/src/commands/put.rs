@@ -30,7 +30,7 @@ pub(crate) async fn run(global: &Global, args: PutArgs) -> Outcome {
         condition: condition.map(|kind| WriteCondition { kind: Some(kind) }),
         request_id: None,
     };
-    let answer = global.client().await?.put_with(request).await?;
+    let answer = global.client().await?.raw().send(request).await?;
     match global.output {
         Format::Json => output::json(&json!({ "applied": answer.applied, "version": answer.version }))?,
         Format::Table if answer.applied => output::line(format!("version {}", answer.version))?,

@@ -16,7 +16,7 @@ const TIMEOUT_MIN: Duration = Duration::from_secs(60);
 pub(super) async fn run(global: &Global, lost_node_ids: Vec<u64>, accept_data_loss: bool) -> Outcome {
     let client = global.client().await?;
     let request = RecoverRequest { lost_node_ids, accept_data_loss };
-    let answer = client.with_timeout(client.timeout().max(TIMEOUT_MIN)).recover_cluster(request).await?;
+    let answer = client.with_timeout(client.timeout().max(TIMEOUT_MIN)).admin().recover_cluster(request).await?;
     match global.output {
         Format::Json => output::json(&object(&answer, accept_data_loss))?,
         Format::Table if answer.shards.is_empty() => output::line(match (answer.was_interrupted, accept_data_loss) {

@@ -11,7 +11,7 @@ use crate::arguments::{Format, Global};
 use crate::output::{self, cell, insert_bytes};
 
 pub(super) async fn list(global: &Global) -> Outcome {
-    let answer = global.client().await?.list_running_calls().await?;
+    let answer = global.client().await?.admin().list_running_calls().await?;
     match global.output {
         Format::Json => {
             let calls: Vec<Value> = answer.calls.iter().map(object).collect();
@@ -86,7 +86,7 @@ fn suspended_object(procedure: &SuspendedProcedure) -> Value {
 
 /// Kills a call. The exit status is 1 if it had already ended.
 pub(super) async fn kill(global: &Global, call_id: String) -> Outcome {
-    let killed = global.client().await?.kill_call(&call_id).await?;
+    let killed = global.client().await?.admin().kill_call(&call_id).await?;
     match global.output {
         Format::Json => output::json(&json!({ "killed": killed }))?,
         Format::Table if killed => output::line(format!("killed {call_id}"))?,

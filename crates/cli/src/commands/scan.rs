@@ -4,6 +4,7 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use cirrus_client::json::pair_to_json;
+use cirrus_client::raw::Pairs;
 use cirrus_client::v1::{KeyValuePair, ScanRequest};
 use futures::StreamExt as _;
 
@@ -24,14 +25,14 @@ pub(crate) async fn run(global: &Global, args: ScanArgs) -> Outcome {
         keys_only: args.keys_only,
         ..Default::default()
     };
-    let pairs = global.client().await?.scan(request);
+    let pairs = global.client().await?.raw().scan(request);
     match global.output {
         Format::Table => print_tables(pairs, args.keys_only).await,
         Format::Json => print_array(pairs, args.keys_only).await,
     }
 }
 
-async fn print_tables(mut pairs: cirrus_client::Scan, keys_only: bool) -> Outcome {
+async fn print_tables(mut pairs: Pairs, keys_only: bool) -> Outcome {
     let mut rows = Vec::new();
     let mut printed = false;
     loop {
@@ -62,7 +63,7 @@ fn row(pair: &KeyValuePair, keys_only: bool) -> Vec<String> {
 }
 
 /// Prints the pairs as one JSON array, one element per line, as they arrive. After an error, the array is incomplete.
-async fn print_array(mut pairs: cirrus_client::Scan, keys_only: bool) -> Outcome {
+async fn print_array(mut pairs: Pairs, keys_only: bool) -> Outcome {
     let mut stdout = io::BufWriter::new(io::stdout());
     let mut separator = "[\n";
     while let Some(pair) = pairs.next().await {

@@ -37,7 +37,7 @@ pub(super) async fn create(global: &Global, arguments: ScheduleArguments) -> Out
         true => request.values = typed(args)?,
         false => request.args = args.collect(),
     }
-    let answer = global.client().await?.schedule_procedure(request).await?;
+    let answer = global.client().await?.admin().schedule_procedure(request).await?;
     let schedule = answer.schedule.unwrap_or_default();
     match global.output {
         Format::Json => {
@@ -60,7 +60,7 @@ pub(super) async fn create(global: &Global, arguments: ScheduleArguments) -> Out
 }
 
 pub(super) async fn list(global: &Global) -> Outcome {
-    let answer = global.client().await?.list_schedules().await?;
+    let answer = global.client().await?.admin().list_schedules().await?;
     match global.output {
         Format::Json => {
             let schedules: Vec<Value> = answer.schedules.iter().map(status_object).collect();
@@ -86,7 +86,7 @@ pub(super) async fn list(global: &Global) -> Outcome {
 
 /// Deletes a schedule. The exit status is 1 if it did not exist.
 pub(super) async fn delete(global: &Global, name: String) -> Outcome {
-    let answer = global.client().await?.delete_schedule(&name).await?;
+    let answer = global.client().await?.admin().delete_schedule(&name).await?;
     match global.output {
         Format::Json => {
             let progress = answer.progress.as_ref().map(progress_object);

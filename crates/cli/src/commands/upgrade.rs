@@ -48,7 +48,7 @@ pub(crate) async fn run(global: &Global, command: UpgradeCommand) -> Outcome {
             if let Some(step) = Nodes::ask(&client).await?.missing_upgrade() {
                 return Err(CommandError::local(format!("the upgrade cannot be finalized yet. {step}")));
             }
-            let level = client.finalize_upgrade().await?.feature_level;
+            let level = client.admin().finalize_upgrade().await?.feature_level;
             (json!({ "feature_level": level }), format!("The cluster is at feature level {level}."), ExitCode::SUCCESS)
         }
     };
@@ -61,7 +61,7 @@ pub(crate) async fn run(global: &Global, command: UpgradeCommand) -> Outcome {
 
 impl Nodes {
     async fn ask(client: &Client) -> Result<Nodes, CommandError> {
-        let status = client.status().await?;
+        let status = client.admin().status().await?;
         if status.nodes.is_empty() {
             return Err(CommandError::local(format!(
                 "node {} is not ready: {}",
@@ -69,7 +69,7 @@ impl Nodes {
             )));
         }
         let asked = status.nodes.into_iter().map(async |node| {
-            let answer = client.status_in(&node.address, StatusScope::Node).await.ok();
+            let answer = client.admin().status_in(&node.address, StatusScope::Node).await.ok();
             let answer = answer.filter(|answer| answer.answering_node_id == node.node_id);
             (NodeStatus { details: answer.as_ref().map(StatusResponse::own_details), ..node }, answer)
         });

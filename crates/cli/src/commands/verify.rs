@@ -17,7 +17,7 @@ pub(crate) async fn run(global: &Global, args: VerifyArgs) -> Outcome {
     // With 0, the node chooses the rate.
     let request = VerifyRequest { shard_ids: args.shard, bytes_per_second: args.rate_mib.unwrap_or(0) << 20 };
     let mut shards = Vec::new();
-    global.client().await?.verify(request, |shard| shards.push(shard)).await?;
+    global.client().await?.admin().verify(request, |shard| shards.push(shard)).await?;
     match global.output {
         Format::Json => output::json(&object(&shards))?,
         Format::Table => print(&shards)?,

@@ -12,7 +12,7 @@ use crate::arguments::{Author, Format, Global, LibraryName};
 use crate::output;
 
 pub(super) async fn list(global: &Global, name: String) -> Outcome {
-    let answer = global.client().await?.list_library_versions(name).await?;
+    let answer = global.client().await?.admin().list_library_versions(name).await?;
     let activation = answer.activation.unwrap_or_default();
     match global.output {
         Format::Json => {
@@ -67,7 +67,7 @@ pub(super) async fn activate(global: &Global, library: LibraryName, canary: Opti
         activated_by: author.name(),
         request_id: None,
     };
-    let answer = global.client().await?.activate_library(request).await?;
+    let answer = global.client().await?.admin().activate_library(request).await?;
     let activation = answer.activation.unwrap_or_default();
     match global.output {
         Format::Json => output::json(&activation_object(&activation))?,
@@ -81,7 +81,7 @@ pub(super) async fn activate(global: &Global, library: LibraryName, canary: Opti
 
 pub(super) async fn rollback(global: &Global, name: String, author: Author) -> Outcome {
     let request = RollbackLibraryRequest { name: name.clone(), activated_by: author.name(), request_id: None };
-    let answer = global.client().await?.rollback_library(request).await?;
+    let answer = global.client().await?.admin().rollback_library(request).await?;
     let (activation, undone) = (answer.activation.unwrap_or_default(), answer.undone.unwrap_or_default());
     match global.output {
         Format::Json => {
@@ -108,13 +108,13 @@ pub(super) async fn diff(global: &Global, name: String, from: Option<u64>, to: O
     let (from, to) = match (from, to) {
         (Some(from), Some(to)) => (from, to),
         (from, _) => {
-            let answer = client.list_library_versions(&name).await?;
+            let answer = client.admin().list_library_versions(&name).await?;
             let active = answer.activation.unwrap_or_default().active_version;
             (from.unwrap_or(active), answer.versions.last().map_or(active, |library| library.version))
         }
     };
-    let old = client.get_library(&name, from).await?.source;
-    let new = client.get_library(&name, to).await?.source;
+    let old = client.admin().get_library(&name, from).await?.source;
+    let new = client.admin().get_library(&name, to).await?.source;
     let (old, new) = (String::from_utf8_lossy(&old), String::from_utf8_lossy(&new));
     let diff = TextDiff::from_lines(&*old, &*new);
     let text = diff.unified_diff().header(&format!("{name}@{from}"), &format!("{name}@{to}")).to_string();

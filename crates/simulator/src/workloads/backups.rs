@@ -70,11 +70,11 @@ impl Backups {
             if !has_begun {
                 has_begun = set(&client, "archive_interval_ms", interval_ms).await.is_ok()
                     && create(&client).await.is_ok()
-                    && client.schedule_backups(schedule).await.is_ok();
+                    && client.admin().schedule_backups(schedule).await.is_ok();
             } else if rand::random_ratio(1, 12) {
                 drop(create(&client).await);
             }
-            let Ok(status) = client.backup_status().await else { continue };
+            let Ok(status) = client.admin().backup_status().await else { continue };
             let claims = status.targets.iter().map(|target| target.archived_until_ms);
             backups.claims_ms.extend(claims.filter(|until_ms| *until_ms > 0));
             let listed = backups.list().await?;
@@ -95,14 +95,14 @@ impl Backups {
 
     pub(super) async fn check(mut self, ledger: &Ledger, copy: Option<&KeyRingCopy>) -> Result<()> {
         let (healed_ms, client) = (true_ms() + self.skew_ms(), self.client.clone());
-        within(PATIENCE, "there is an archive", async || match client.backup_status().await?.targets[..] {
+        within(PATIENCE, "there is an archive", async || match client.admin().backup_status().await?.targets[..] {
             [] => create(&client).await,
             _ => Ok(()),
         })
         .await?;
         // Nobody asks for a backup now, so after a gap or a loss, the cluster must make one by itself.
         let last = within(2 * PATIENCE, "the present can be restored", async || {
-            let status = client.backup_status().await?;
+            let status = client.admin().backup_status().await?;
             ensure!(status.targets.iter().all(|target| target.archived_until_ms > healed_ms), "{status:?}");
             let listed = self.list().await?;
             let Restorable { spans, interruption, .. } = &listed.restorable;
@@ -153,7 +153,7 @@ impl Backups {
         let mut failures = Vec::new();
         while failures.len() < ATTEMPTS {
             let spare = Spare::start(&self.site, listed.stores.clone(), copy).await?;
-            let Err(error) = spare.client.restore(request.clone(), |_| {}).await else { return Ok(spare) };
+            let Err(error) = spare.client.admin().restore(request.clone(), |_| {}).await else { return Ok(spare) };
             let is_final = error.failure.as_ref().is_some_and(|failure| {
                 matches!(failure.advice(), Advice::FixRequest | Advice::Report)
                     || failure.reason == Reason::HistoryPurged
@@ -167,5 +167,5 @@ impl Backups {
 
 async fn create(client: &Client) -> Result<()> {
     let request = CreateBackupRequest { url: URL.to_owned(), full: rand::random_ratio(1, 4), once: false };
-    Ok(client.create_backup(request).await.map(drop)?)
+    Ok(client.admin().create_backup(request).await.map(drop)?)
 }

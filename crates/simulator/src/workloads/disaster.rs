@@ -5,7 +5,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Client;
 use cirrus_proto::v1::{
-    EraseUsersRequest, GetSecurityStatusRequest, RecoverRequest, SplitShardsRequest, SqlPutSchemaRequest,
+    EraseUsersRequest, GetSecurityStatusRequest, RecoverRequest, SplitShardsRequest, SqlExecuteRequest,
+    SqlPutSchemaRequest,
 };
 use cirrus_tests::placement::check_split;
 use cirrus_tests::sql::{database, statement};
@@ -69,14 +70,14 @@ pub(super) async fn run(client: &Client, ledger: &Ledger, site: &Site) -> Result
     lost_node_ids.sort_unstable();
     let recovering = client.with_timeout(Duration::from_secs(60));
     let plan = within(PATIENCE, "the survivors answer", async || {
-        let plan = recovering.recover_cluster(RecoverRequest::default()).await?;
+        let plan = recovering.admin().recover_cluster(RecoverRequest::default()).await?;
         ensure!(plan.lost_node_ids == lost_node_ids, "{plan:?}");
         Ok(plan)
     })
     .await?;
     let recover = async || {
         let request = RecoverRequest { lost_node_ids: lost_node_ids.clone(), accept_data_loss: true };
-        Ok(recovering.recover_cluster(request).await?)
+        Ok(recovering.admin().recover_cluster(request).await?)
     };
     if plan.shards.iter().any(|shard| shard.node_id == 0) {
         ensure!(survivors.len() > 1 || has_split, "a survivor had all shards, but {plan:?}");
@@ -92,12 +93,16 @@ pub(super) async fn run(client: &Client, ledger: &Ledger, site: &Site) -> Result
 async fn change_catalog(client: &Client, site: &Site) -> Result<()> {
     if site.settings.encrypts {
         client.put(ERASED_KEY, "before").await?;
-        client.with_timeout(ERASURE_BOUND).erase_users(EraseUsersRequest { users: vec!["returns".into()] }).await?;
+        client
+            .with_timeout(ERASURE_BOUND)
+            .admin()
+            .erase_users(EraseUsersRequest { users: vec!["returns".into()] })
+            .await?;
         client.put(ERASED_KEY, "after").await?;
     }
     use_schema(client, "lost").await?;
     for number in 0..UPLOADS {
-        client.upload_library("late".to_owned(), format!("function number() return {number} end")).await?;
+        client.admin().upload_library("late".to_owned(), format!("function number() return {number} end")).await?;
     }
     Ok(())
 }
@@ -105,15 +110,26 @@ async fn change_catalog(client: &Client, site: &Site) -> Result<()> {
 /// Stores a schema with one table, and writes to that.
 async fn use_schema(client: &Client, table: &str) -> Result<()> {
     let (dbname, ddl) = ("late".to_owned(), format!("CREATE TABLE {table} (number INTEGER)"));
-    client.put_schema(SqlPutSchemaRequest { dbname, ddl, ..Default::default() }).await?;
+    client.admin().put_schema(SqlPutSchemaRequest { dbname, ddl, ..Default::default() }).await?;
     let insert = statement(&format!("INSERT INTO {table} VALUES (1)"), []);
-    Ok(client.execute_sql(database("user", "late"), vec![insert]).await.map(drop)?)
+    Ok(client
+        .raw()
+        .send(SqlExecuteRequest {
+            database: Some(database("user", "late")),
+            statements: vec![insert],
+            request_id: None,
+        })
+        .await
+        .map(drop)?)
 }
 
 async fn split(client: &Client) -> Result<()> {
-    client.refresh().await?;
-    let shard_count = client.shard_count() + 1;
-    client.split_shards(SplitShardsRequest { shard_count, accept_cross_shard: true, ..Default::default() }).await?;
+    client.raw().refresh().await?;
+    let shard_count = client.raw().shard_count() + 1;
+    client
+        .admin()
+        .split_shards(SplitShardsRequest { shard_count, accept_cross_shard: true, ..Default::default() })
+        .await?;
     within(3 * SETTLE, "the split is complete", async || check_split(client, shard_count).await.map(drop)).await
 }
 
@@ -121,14 +137,14 @@ async fn check_serves(client: &Client, ledger: &Ledger, site: &Site) -> Result<(
     check_writes(client).await?;
     ledger.check_present(client).await?;
     for number in 0..8 {
-        let call = async || Ok(client.call(COUNTER_PROCEDURE, format!("recovered-{number}"), vec!["1".into()]).await?);
+        let call = async || Ok(client.call(COUNTER_PROCEDURE, format!("recovered-{number}"), ["1"]).await?);
         within(PATIENCE, "a procedure runs", call).await?;
     }
     within(PATIENCE, "a new schema reaches a database", async || use_schema(client, "new").await).await?;
     if site.settings.encrypts {
         within(PATIENCE, "an erased user's key is read", async || Ok(client.get(ERASED_KEY).await?)).await?;
         within(PATIENCE, "the survivors have the same key ring", async || {
-            let status = client.get_security_status(GetSecurityStatusRequest {}).await?;
+            let status = client.admin().get_security_status(GetSecurityStatusRequest {}).await?;
             ensure!(status.nodes.iter().all(|node| node.key_ring_version == status.key_ring_version), "{status:?}");
             Ok(())
         })

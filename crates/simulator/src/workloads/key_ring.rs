@@ -41,7 +41,7 @@ pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<Ke
         }
     }
     let version = within(PATIENCE, "all nodes have the same key ring", async || {
-        let status = client.get_security_status(GetSecurityStatusRequest {}).await?;
+        let status = client.admin().get_security_status(GetSecurityStatusRequest {}).await?;
         let is_current = status.nodes.iter().all(|node| node.key_ring_version == status.key_ring_version);
         ensure!(is_current && status.nodes.iter().all(|node| node.problem.is_empty()), "{status:?}");
         Ok(status.key_ring_version)
@@ -61,17 +61,17 @@ pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<Ke
 /// Any request may fail during a fault, and still take effect.
 async fn change_keys(client: &Client, ledger: &Ledger) {
     if rand::random_ratio(1, 3) {
-        return drop(client.rotate_cluster_keys(RotateClusterKeysRequest {}).await);
+        return drop(client.admin().rotate_cluster_keys(RotateClusterKeysRequest {}).await);
     }
     let user = ledger.begin_erasure();
-    if client.erase_users(EraseUsersRequest { users: vec![name_of(user).into()] }).await.is_ok() {
+    if client.admin().erase_users(EraseUsersRequest { users: vec![name_of(user).into()] }).await.is_ok() {
         ledger.acknowledge_erasure(user);
     }
 }
 
 /// Copies the file of a node that `cirrus key status` shows as current.
 async fn take_copy(client: &Client, site: &Site) -> Result<KeyRingCopy> {
-    let status = client.get_security_status(GetSecurityStatusRequest {}).await?;
+    let status = client.admin().get_security_status(GetSecurityStatusRequest {}).await?;
     let version = status.key_ring_version;
     let current = status.nodes.into_iter().filter(|node| node.key_ring_version == version && version > 0);
     let node = current.choose(&mut rand::rng()).context("no node is current")?;

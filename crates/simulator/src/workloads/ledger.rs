@@ -9,7 +9,9 @@ use anyhow::{Result, ensure};
 use cirrus_client::Client;
 use cirrus_proto::Reason;
 use cirrus_proto::v1::write_operation::Operation;
-use cirrus_proto::v1::{PutRequest, ScanRequest, SqlExecuteRequest, SqlQueryRequest, WriteOperation, sql_cell};
+use cirrus_proto::v1::{
+    BatchRequest, PutRequest, ScanRequest, SqlExecuteRequest, SqlQueryRequest, WriteOperation, sql_cell,
+};
 use cirrus_tests::sql::{database, integer, statement};
 use cirrus_tests::wait::within;
 use rand::seq::IteratorRandom as _;
@@ -83,7 +85,12 @@ impl Ledger {
             let number = self.0.borrow()[user].writes.len();
             self.0.borrow_mut()[user].writes.push(Times::now());
             // Any request may fail during a fault.
-            if client.batch(operations(&name_of(user), number)).await.is_ok() {
+            if client
+                .raw()
+                .send(BatchRequest { operations: operations(&name_of(user), number), request_id: None })
+                .await
+                .is_ok()
+            {
                 self.0.borrow_mut()[user].writes[number].acknowledged_ms = Some(true_ms());
             }
         }
@@ -133,11 +140,12 @@ fn operations(user: &str, number: usize) -> Vec<WriteOperation> {
 /// Returns the numbers in a user's keys, and in the user's rows.
 async fn read(client: &Client, user: &str) -> Result<(BTreeSet<usize>, BTreeSet<usize>)> {
     let prefix = format!("{{{user}}}");
-    let pairs = client.scan(ScanRequest { prefix: prefix.clone().into(), ..Default::default() }).collect().await?;
+    let pairs =
+        client.raw().scan(ScanRequest { prefix: prefix.clone().into(), ..Default::default() }).collect().await?;
     let keys = pairs.iter().filter_map(|pair| std::str::from_utf8(&pair.key[prefix.len()..]).ok()?.parse().ok());
     let statements = vec![statement("SELECT number FROM entries", [])];
     let query = SqlQueryRequest { database: Some(database(user, DBNAME)), statements, ..Default::default() };
-    let results = match client.query_sql(query).await {
+    let results = match client.raw().send(query).await {
         Err(error) if error.reason() == Some(Reason::DatabaseNotFound) || error.message.contains("no such table") => {
             Vec::new()
         }

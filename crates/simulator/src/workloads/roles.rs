@@ -18,7 +18,7 @@ fn is_denial(error: &ClientError) -> bool {
 }
 
 async fn change(client: &Client, change: Change) -> Result<()> {
-    Ok(client.change_access(ChangeAccessRequest { change: Some(change) }).await.map(drop)?)
+    Ok(client.admin().change_access(ChangeAccessRequest { change: Some(change) }).await.map(drop)?)
 }
 
 async fn set_account(client: &Client, name: &str, roles: &[&str]) -> Result<()> {
@@ -28,7 +28,7 @@ async fn set_account(client: &Client, name: &str, roles: &[&str]) -> Result<()> 
 
 async fn token(client: &Client, account: &str) -> Result<CreateTokenResponse> {
     let request = CreateTokenRequest { account: account.to_owned(), ttl_ms: TOKEN_TTL_MS, ..Default::default() };
-    Ok(client.create_token(request).await?)
+    Ok(client.admin().create_token(request).await?)
 }
 
 /// Makes the cluster check rights, and the client its administrator. Returns the client's token.

@@ -73,7 +73,7 @@ impl Pipeline {
     }
 
     fn lane_for(&mut self, key: &[u8]) -> usize {
-        let leader = self.client.leader_address(key);
+        let leader = self.client.raw().leader_address(key);
         let known = leader.and_then(|address| self.lane_of_address.get(&address).copied());
         known.unwrap_or_else(|| {
             self.fallback = self.fallback.wrapping_add(1);

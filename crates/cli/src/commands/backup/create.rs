@@ -20,7 +20,7 @@ const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(global: &Global, request: CreateBackupRequest, no_wait: bool) -> Outcome {
     let client = global.client().await?;
-    let begun = client.create_backup(request).await?;
+    let begun = client.admin().create_backup(request).await?;
     let CreateBackupResponse { url, number, was_running, is_archive } = &begun;
     if no_wait {
         let text = format!("Backup {number} to {url} is running: see `cirrus backup status`.");
@@ -57,7 +57,8 @@ async fn wait(global: &Global, client: &Client, begun: &CreateBackupResponse) ->
     let (show, mut printed) = (progress_bar(), Instant::now());
     let (mut copied_bytes, mut moved) = (0, Instant::now());
     loop {
-        let status = client.backup_status().await.map_err(|error| CommandError::from(error).map_message(unwatched))?;
+        let status =
+            client.admin().backup_status().await.map_err(|error| CommandError::from(error).map_message(unwatched))?;
         let target = status.targets.into_iter().find(|target| target.url == begun.url && target.running != 0);
         // Numbers begin again if a place was emptied, so an old backup may have the same number.
         let is_running = target.as_ref().is_some_and(|target| target.running == begun.number);

@@ -30,15 +30,16 @@ pub(super) async fn run(global: &Global, command: BackupCommand) -> Outcome {
         }
         BackupCommand::Schedule { every, keep, .. } => {
             let client = global.client().await?;
-            let earlier = client.backup_status().await?.targets.into_iter().find_map(|target| target.schedule?.keep);
+            let earlier =
+                client.admin().backup_status().await?.targets.into_iter().find_map(|target| target.schedule?.keep);
             let keep = keep.or(earlier).filter(|keep| keep.rule.is_some() && every.is_some());
             let schedule = BackupSchedule { every_ms: every.unwrap_or(0), keep };
-            client.schedule_backups(schedule).await?;
+            client.admin().schedule_backups(schedule).await?;
             let text = format!("Scheduled backups: {}.", status::schedule_text(&schedule));
             conclude(global, &text, &status::schedule_object(&schedule))
         }
         BackupCommand::Stop { url } => {
-            let url = global.client().await?.stop_backups(url.unwrap_or_default()).await?.url;
+            let url = global.client().await?.admin().stop_backups(url.unwrap_or_default()).await?.url;
             let text = match url.is_empty() {
                 true => "The cluster was not writing there.".to_owned(),
                 false => format!("The cluster no longer writes to {url}. The backups there stay."),
@@ -52,7 +53,7 @@ async fn or_archive(global: &Global, url: Option<String>) -> Result<String, Comm
     if let Some(url) = url {
         return Ok(url);
     }
-    let mut targets = global.client().await?.backup_status().await?.targets.into_iter();
+    let mut targets = global.client().await?.admin().backup_status().await?.targets.into_iter();
     let archive = targets.find(|target| target.is_archive);
     archive.map(|archive| archive.url).ok_or_else(|| CommandError::local("the cluster has no archive, so name a URL"))
 }

@@ -14,7 +14,8 @@ pub(crate) async fn run(global: &Global, args: RestoreArgs) -> Outcome {
     let until = args.at.map(Until::AtMs).or(args.before.map(Until::BeforeRequest));
     let request = RestoreRequest { url: args.url, backup_number: args.backup.unwrap_or(0), until };
     let (client, show) = (global.client().await?, progress_bar());
-    let restored = client.restore(request, move |progress| show(progress.read_bytes, progress.total_bytes)).await;
+    let restored =
+        client.admin().restore(request, move |progress| show(progress.read_bytes, progress.total_bytes)).await;
     let origin = restored.map_err(|error| match error.failure {
         Some(_) => CommandError::from(error),
         None => {

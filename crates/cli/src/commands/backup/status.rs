@@ -15,7 +15,7 @@ use crate::commands::Outcome;
 use crate::output::{self, on_one_line, size, time, time_with_ms};
 
 pub(super) async fn run(global: &Global) -> Outcome {
-    let status = global.client().await?.backup_status().await?;
+    let status = global.client().await?.admin().backup_status().await?;
     let object = json!({
         "targets": status.targets.iter().map(target_object).collect::<Value>(),
         "recent": status.recent.iter().map(object).collect::<Value>(),

@@ -15,7 +15,7 @@ const HTTP_PORT_OFFSET: u16 = 80;
 pub(super) async fn run(global: &Global, AddArgs { address, zone, options }: AddArgs) -> Outcome {
     let client = global.client().await?;
     let request = AddNodeRequest { address, zone: zone.unwrap_or_default(), dry_run: options.dry_run };
-    let added = client.add_node(request.clone()).await?;
+    let added = client.admin().add_node(request.clone()).await?;
     let has_joined = added.join.contains(&request.address);
     if has_joined && global.output == Format::Table {
         output::line(format!("Node {} already runs at {}.", added.node_id, request.address))?;
@@ -28,16 +28,18 @@ pub(super) async fn run(global: &Global, AddArgs { address, zone, options }: Add
             }
             None => String::new(),
             Some(_) if options.dry_run => " --invitation INVITATION".to_owned(),
-            Some(_) => match client.invite_node(InviteNodeRequest { node_id: added.node_id, ttl_ms: 0 }).await {
-                Ok(invited) => format!(" --invitation {}", invited.invitation),
-                Err(error) => {
-                    output::explain(format!(
-                        "The node needs a certificate, and there is no invitation for it: {}",
-                        error.message
-                    ));
-                    " --tls-dir DIR".to_owned()
+            Some(_) => {
+                match client.admin().invite_node(InviteNodeRequest { node_id: added.node_id, ttl_ms: 0 }).await {
+                    Ok(invited) => format!(" --invitation {}", invited.invitation),
+                    Err(error) => {
+                        output::explain(format!(
+                            "The node needs a certificate, and there is no invitation for it: {}",
+                            error.message
+                        ));
+                        " --tls-dir DIR".to_owned()
+                    }
                 }
-            },
+            }
         };
     }
     let change =

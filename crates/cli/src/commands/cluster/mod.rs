@@ -54,20 +54,24 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
 
 async fn drain(global: &Global, request: DrainNodeRequest, options: ChangeOptions) -> Outcome {
     let client = global.client().await?;
-    let plan = client.drain_node(request).await?.plan.unwrap_or_default();
+    let plan = client.admin().drain_node(request).await?.plan.unwrap_or_default();
     let goal = if request.cancel { NodeState::Active } else { NodeState::Drained };
     Change { node_id: request.node_id, goal: Some(goal), plan, command: None }.follow(global, &client, options).await
 }
 
 async fn remove(global: &Global, request: RemoveNodeRequest, options: ChangeOptions) -> Outcome {
     let client = global.client().await?;
-    let plan =
-        client.remove_node(RemoveNodeRequest { dry_run: options.dry_run, ..request }).await?.plan.unwrap_or_default();
+    let plan = client
+        .admin()
+        .remove_node(RemoveNodeRequest { dry_run: options.dry_run, ..request })
+        .await?
+        .plan
+        .unwrap_or_default();
     Change { node_id: request.node_id, goal: None, plan, command: None }.follow(global, &client, options).await
 }
 
 async fn locate(global: &Global, key: &[u8]) -> Outcome {
-    let (shards, slot) = (global.client().await?.status().await?.shards, slot(key));
+    let (shards, slot) = (global.client().await?.admin().status().await?.shards, slot(key));
     let shard = shards.iter().find(|shard| shard.slots.iter().any(|slots| slots.has_key(key)));
     let ShardStatus { shard_id, leader_node_id, voters, .. } =
         shard.ok_or_else(|| CommandError::local("the node does not know the cluster's shards yet"))?;
@@ -84,7 +88,7 @@ async fn locate(global: &Global, key: &[u8]) -> Outcome {
 }
 
 async fn events(global: &Global, limit: usize) -> Outcome {
-    let events = global.client().await?.list_events().await?.events;
+    let events = global.client().await?.admin().list_events().await?.events;
     let events = events[events.len().saturating_sub(limit)..].iter();
     if global.output == Format::Json {
         let events = events.map(|event| json!({ "number": event.number, "at_ms": event.at_ms, "text": event.text }));
@@ -97,7 +101,7 @@ async fn events(global: &Global, limit: usize) -> Outcome {
 }
 
 async fn pause(global: &Global, resume: bool) -> Outcome {
-    global.client().await?.pause_moves(PauseMovesRequest { resume }).await?;
+    global.client().await?.admin().pause_moves(PauseMovesRequest { resume }).await?;
     match global.output {
         Format::Json => output::json(&json!({ "paused": !resume }))?,
         Format::Table if resume => output::line("Replicas move again.")?,

@@ -27,7 +27,7 @@ pub(super) async fn run(global: &Global, waits: bool) -> Outcome {
         })
         .await?;
     }
-    let plan = client.get_plan().await?.plan.unwrap_or_default();
+    let plan = client.admin().get_plan().await?.plan.unwrap_or_default();
     match global.output {
         Format::Json => output::json(&object(&plan))?,
         Format::Table => print(&plan)?,
@@ -129,7 +129,8 @@ pub(super) async fn wait(
     let unwatched =
         |message| format!("{message}. The cluster goes on by itself: `cirrus cluster plan --wait` follows it");
     loop {
-        let answer = client.get_plan().await.map_err(|error| CommandError::from(error).map_message(unwatched))?;
+        let answer =
+            client.admin().get_plan().await.map_err(|error| CommandError::from(error).map_message(unwatched))?;
         let plan = answer.plan.unwrap_or_default();
         let Some(progress) = pending(&plan)? else { return Ok(plan) };
         let progress = [&[progress][..], &plan.obstacles].concat().join("; ");

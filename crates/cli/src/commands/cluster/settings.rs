@@ -15,12 +15,12 @@ use crate::output;
 
 pub(super) async fn run(global: &Global, command: Option<SettingsCommand>) -> Outcome {
     let client = global.client().await?;
-    let change = async |change| client.change_settings(ChangeSettingsRequest { change: Some(change) }).await;
+    let change = async |change| client.admin().change_settings(ChangeSettingsRequest { change: Some(change) }).await;
     let current = match command {
-        None => client.get_settings().await?.versions.pop(),
+        None => client.admin().get_settings().await?.versions.pop(),
         Some(SettingsCommand::Get { name }) => {
             let setting = find(&name).map_err(|failure| CommandError::local(failure.message))?;
-            let value = value(&client.get_settings().await?.versions.pop().unwrap_or_default(), setting);
+            let value = value(&client.admin().get_settings().await?.versions.pop().unwrap_or_default(), setting);
             match global.output {
                 Format::Json => output::json(&json!({ "name": name, "value": value }))?,
                 Format::Table => output::line(text(value))?,
@@ -31,7 +31,7 @@ pub(super) async fn run(global: &Global, command: Option<SettingsCommand>) -> Ou
         Some(SettingsCommand::Reset { name }) => change(Change::Reset(name)).await?.settings,
         Some(SettingsCommand::Rollback { version }) => change(Change::RollbackTo(version)).await?.settings,
         Some(SettingsCommand::History) => {
-            print_history(&client.get_settings().await?.versions, global.output)?;
+            print_history(&client.admin().get_settings().await?.versions, global.output)?;
             return Ok(ExitCode::SUCCESS);
         }
     };

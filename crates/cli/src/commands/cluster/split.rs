@@ -19,13 +19,17 @@ pub(super) async fn run(global: &Global, args: SplitArgs) -> Outcome {
         SplitShardsRequest { shard_id, shard_count, cancel, accept_cross_shard, dry_run: options.dry_run };
     if shard.is_some() {
         // With the new shard's id in it, the request splits only once, however often it has to be sent.
-        let planned =
-            client.split_shards(SplitShardsRequest { dry_run: true, ..request }).await?.plan.unwrap_or_default();
+        let planned = client
+            .admin()
+            .split_shards(SplitShardsRequest { dry_run: true, ..request })
+            .await?
+            .plan
+            .unwrap_or_default();
         request.shard_count =
             planned.splits.iter().find(|split| split.shard_id == shard_id).map_or(0, |split| split.new_shard_id);
     }
-    let before = if cancel { client.get_plan().await?.plan } else { None };
-    let planned = client.split_shards(request).await?.plan.unwrap_or_default();
+    let before = if cancel { client.admin().get_plan().await?.plan } else { None };
+    let planned = client.admin().split_shards(request).await?.plan.unwrap_or_default();
     let goal = planned_count(&planned);
     if let Some(before) = before.filter(|_| global.output == Format::Table) {
         output::line(format!(

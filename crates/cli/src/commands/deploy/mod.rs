@@ -47,7 +47,7 @@ pub(super) async fn run(global: &Global, arguments: DeployArguments) -> Outcome 
         }
         return Ok(ExitCode::FAILURE);
     }
-    let active = client.list_libraries().await?;
+    let active = client.admin().list_libraries().await?;
     let plan = plan::plan(&local.libraries, &active);
     let schemas = schemas::plan(&client, schema_directory::read(directory.path())?).await?;
     let counts = changed_lines(&client, &plan).await?;
@@ -121,7 +121,7 @@ async fn changed_lines(client: &Client, plan: &[Planned]) -> Result<Vec<(usize, 
     let mut counts = Vec::with_capacity(plan.len());
     for library in plan {
         let old = match (&library.change, library.active) {
-            (Change::Source, Some(version)) => client.get_library(&library.name, version).await?.source,
+            (Change::Source, Some(version)) => client.admin().get_library(&library.name, version).await?.source,
             (Change::New, _) => Default::default(),
             _ => library.source.clone(),
         };

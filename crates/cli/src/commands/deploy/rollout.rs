@@ -24,23 +24,23 @@ pub(super) trait Registry {
 
 impl Registry for Client {
     async fn upload(&self, request: UploadLibraryRequest) -> Result<UploadLibraryResponse, ClientError> {
-        self.upload_library_with(request).await
+        self.admin().upload_library_with(request).await
     }
 
     async fn activate(&self, request: ActivateLibraryRequest) -> Result<LibraryActivation, ClientError> {
-        Ok(self.activate_library(request).await?.activation.unwrap_or_default())
+        Ok(self.admin().activate_library(request).await?.activation.unwrap_or_default())
     }
 
     async fn rollback(&self, request: RollbackLibraryRequest) -> Result<LibraryActivation, ClientError> {
-        Ok(self.rollback_library(request).await?.activation.unwrap_or_default())
+        Ok(self.admin().rollback_library(request).await?.activation.unwrap_or_default())
     }
 
     async fn versions(&self, name: &str) -> Result<ListLibraryVersionsResponse, ClientError> {
-        self.list_library_versions(name).await
+        self.admin().list_library_versions(name).await
     }
 
     async fn delete(&self, name: &str, version: u64) -> Result<bool, ClientError> {
-        self.delete_library(name, version).await
+        self.admin().delete_library(name, version).await
     }
 }
 

@@ -19,7 +19,7 @@ pub(super) async fn plan(
 ) -> Result<Vec<PlannedSchema>, ClientError> {
     let mut planned = Vec::with_capacity(schemas.len());
     for request in schemas {
-        let current = match client.get_schema(&request.dbname).await {
+        let current = match client.admin().get_schema(&request.dbname).await {
             Ok(current) => current,
             Err(error) if error.reason() == Some(Reason::SchemaNotFound) => SqlSchema::default(),
             Err(error) => return Err(error),
@@ -34,7 +34,7 @@ pub(super) async fn plan(
 /// while old versions can ignore them.
 pub(super) async fn store(client: &Client, planned: &[PlannedSchema]) -> Result<(), ClientError> {
     for schema in planned.iter().filter(|schema| schema.is_changed) {
-        client.put_schema(schema.request.clone()).await?;
+        client.admin().put_schema(schema.request.clone()).await?;
     }
     Ok(())
 }

@@ -70,7 +70,7 @@ pub(super) async fn read(directory: &LibraryDirectory, client: &Client) -> Resul
         }
         for wanted in missing {
             let (name, version) = &wanted;
-            match client.get_library(name, version.unwrap_or(0)).await {
+            match client.admin().get_library(name, version.unwrap_or(0)).await {
                 Ok(answer) => {
                     sources.fetched.insert(wanted.clone(), answer.source);
                 }

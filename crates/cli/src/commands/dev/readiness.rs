@@ -44,7 +44,7 @@ async fn look(nodes: &[NodePlan], credentials: &Credentials) -> Result<u32, Stri
         .map_err(|error| error.failure.map_or("no node answers yet".to_owned(), |failure| failure.message))?;
     let mut members = Vec::new();
     for node in nodes {
-        match client.status_of(&node.address).await {
+        match client.admin().status_of(&node.address).await {
             Ok(status) => members.push(status),
             Err(error) if error.message.contains("was removed from the cluster") => {}
             Err(_) => return Err(format!("node {} does not answer yet", node.node_id)),

@@ -116,7 +116,7 @@ async fn upload_time(client: &Client, procedure: &str) -> Result<Option<u64>, Cl
     let Some((name, Ok(version))) = library.split_once('@').map(|(name, version)| (name, version.parse())) else {
         return Ok(None);
     };
-    match client.get_library(name, version).await {
+    match client.admin().get_library(name, version).await {
         Ok(found) => Ok(found.library.map(|library| library.uploaded_at_ms)),
         Err(error) if error.reason() == Some(Reason::LibraryNotFound) => Ok(None),
         Err(error) => Err(error),

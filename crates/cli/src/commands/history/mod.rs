@@ -65,7 +65,7 @@ async fn read_since(
 ) -> Result<u64, CommandError> {
     let mut begins_at_ms = 0;
     let mut changes =
-        client.follow(FollowRequest { start: Some(Start::SinceMs(since_ms)), until_now: true, ..request });
+        client.raw().follow(FollowRequest { start: Some(Start::SinceMs(since_ms)), until_now: true, ..request });
     while let Some(message) = changes.next().await? {
         begins_at_ms = begins_at_ms.max(message.begins_at_ms);
         message.changes.into_iter().for_each(&mut found);

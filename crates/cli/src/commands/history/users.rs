@@ -71,7 +71,7 @@ async fn run(global: &Global, client: &Client, users: Vec<UserToRestore>, option
             };
         }
     };
-    if let Err(error) = client.restore_users(RestoreUsersRequest { users, dry_run, replace }, report).await {
+    if let Err(error) = client.admin().restore_users(RestoreUsersRequest { users, dry_run, replace }, report).await {
         let how_far =
             if finished > 0 && !dry_run { format!(". {finished} of {total} users are done") } else { String::new() };
         return Err(CommandError::from(error).map_message(|message| message + &how_far));

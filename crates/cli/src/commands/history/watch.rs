@@ -23,7 +23,7 @@ pub(crate) async fn run(global: &Global, args: WatchArgs) -> Outcome {
         batch_size: u32::from(global.output == Format::Json),
         ..Default::default()
     };
-    let (mut changes, mut signals) = (global.client().await?.follow(request), StopSignals::listen()?);
+    let (mut changes, mut signals) = (global.client().await?.raw().follow(request), StopSignals::listen()?);
     let mut is_first = true;
     loop {
         let next = tokio::select! {

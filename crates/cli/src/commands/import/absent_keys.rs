@@ -20,7 +20,7 @@ const SINGLE_KEYS: usize = 32;
 pub(super) async fn store(client: &Client, pairs: Vec<Numbered>) -> Result<Stored, ClientError> {
     let mut stored = Stored::default();
     let mut batches = batches(pairs);
-    while let Some(mut batch) = next_batch(&mut batches, client.shard_map()) {
+    while let Some(mut batch) = next_batch(&mut batches, client.raw().shard_map()) {
         if batch.len() <= SINGLE_KEYS {
             stored.add(one_by_one(client, batch).await?);
             continue;
@@ -71,7 +71,7 @@ async fn transact(
         target: Some(compare::Target::Version(0)),
     };
     let compare = requests.iter().map(compare).collect();
-    match client.transact(TransactRequest { compare, success, ..TransactRequest::default() }).await {
+    match client.raw().send(TransactRequest { compare, success, ..TransactRequest::default() }).await {
         Ok(answer) => Ok(answer.succeeded),
         Err(error) if is_refused(&error) => Ok(false),
         Err(error) => Err(error),
@@ -82,7 +82,7 @@ async fn one_by_one(client: &Client, pairs: Vec<Numbered>) -> Result<Stored, Cli
     let put = |(number, pair): Numbered| async move {
         let answer = match pair.request(Some(write_condition::Kind::IfAbsent(true))) {
             None => None,
-            Some(request) => Some(client.put_with(request).await),
+            Some(request) => Some(client.raw().send(request).await),
         };
         (number, pair, answer)
     };

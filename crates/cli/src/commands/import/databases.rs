@@ -174,7 +174,7 @@ impl Databases {
         }
         // Ask first, since this is cheaper than sending a file that is then refused.
         let asking = self.client.with_timeout(self.client.timeout().min(BUSY_WAIT_MAX));
-        let was_absent = match asking.describe_database(database.clone()).await {
+        let was_absent = match asking.admin().describe_database(database.clone()).await {
             Ok(_) => return Ok(false),
             // If an earlier import did not finish, this one replaces it.
             Err(error) if matches!(error.reason(), Some(Reason::DatabaseNotFound | Reason::DatabaseBusy)) => true,
@@ -183,7 +183,7 @@ impl Databases {
         };
         let (mut attempt, mut perhaps_stored) = (1, false);
         loop {
-            match self.client.import_migrated_database(database.clone(), file.clone(), *migration).await {
+            match self.client.admin().import_migrated_database(database.clone(), file.clone(), *migration).await {
                 Ok(_) => return Ok(true),
                 Err(error) if error.reason() == Some(Reason::DatabaseExists) => return Ok(was_absent && perhaps_stored),
                 Err(error) if attempt == ATTEMPTS || !may_pass(&error) => return Err(error),

@@ -136,18 +136,21 @@ impl Definitions {
 
 async fn is_present(client: &Client, line: &Line) -> Result<bool, ClientError> {
     Ok(match line {
-        Line::Schema { dbname, .. } => client.list_schemas().await?.iter().any(|schema| schema.dbname == *dbname),
+        Line::Schema { dbname, .. } => {
+            client.admin().list_schemas().await?.iter().any(|schema| schema.dbname == *dbname)
+        }
         Line::LibraryVersion { name, .. } | Line::Library { name, .. } => {
-            client.list_libraries().await?.iter().any(|library| library.name == *name)
+            client.admin().list_libraries().await?.iter().any(|library| library.name == *name)
         }
         Line::Schedule { name, .. } => client
+            .admin()
             .list_schedules()
             .await?
             .schedules
             .iter()
             .flat_map(|status| &status.schedule)
             .any(|one| one.name == *name),
-        _ => client.list_schemas_with_dbfiles().await?.sphivedb_dbfiles.is_some(),
+        _ => client.admin().list_schemas_with_dbfiles().await?.sphivedb_dbfiles.is_some(),
     })
 }
 
@@ -173,15 +176,16 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
             let migrations =
                 migrations.into_iter().map(|one| SqlMigration { number: one.number, sql: one.sql, on_new: one.on_new });
             Ok(client
+                .admin()
                 .put_schema(SqlPutSchemaRequest { dbname, ddl, migrations: migrations.collect(), request_id: None })
                 .await?
                 .changed)
         }
         Line::Sphivedb { first_dbfile, last_dbfile } => {
-            client.put_sphivedb_settings(first_dbfile, last_dbfile).await.map(|()| true)
+            client.admin().put_sphivedb_settings(first_dbfile, last_dbfile).await.map(|()| true)
         }
         Line::LibraryVersion { name, version, source, uploaded_by, pins } => {
-            match client.get_library(name.clone(), version.into()).await {
+            match client.admin().get_library(name.clone(), version.into()).await {
                 Ok(found) if found.source == source.0 => return Ok(false),
                 Err(error) if !is_refused(&error) => return Err(error),
                 _ => {}
@@ -196,7 +200,7 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
                 version,
                 request_id: None,
             };
-            match client.upload_library_with(request).await?.library {
+            match client.admin().upload_library_with(request).await?.library {
                 Some(library) if library.version == u64::from(version) => Ok(true),
                 _ => {
                     Err(Failure::new(Reason::ChangeRefused, "the cluster chose another number: upgrade all its nodes")
@@ -209,6 +213,7 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
             for (version, canary_percent) in [(active_version, 0)].into_iter().chain(canary) {
                 let (name, activated_by) = (name.clone(), AUTHOR.to_owned());
                 client
+                    .admin()
                     .activate_library(ActivateLibraryRequest {
                         name,
                         version,
@@ -221,6 +226,7 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
             if (concurrency, cpu_percent) != (0, 0) {
                 let (concurrency, cpu_percent, set_by) = (Some(concurrency), Some(cpu_percent), AUTHOR.to_owned());
                 client
+                    .admin()
                     .set_library_limits(SetLibraryLimitsRequest {
                         name,
                         concurrency,
@@ -248,7 +254,7 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
                 created_by,
                 request_id: None,
             };
-            Ok(client.schedule_procedure(request).await?.created)
+            Ok(client.admin().schedule_procedure(request).await?.created)
         }
         Line::Begin { .. } | Line::Database { .. } | Line::End { .. } => {
             Err(Failure::internal("this line is no definition").into())

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
-use cirrus_client::v1::{PutRequest, WriteCondition, WriteOperation, write_condition, write_operation};
+use cirrus_client::v1::{BatchRequest, PutRequest, WriteCondition, WriteOperation, write_condition, write_operation};
 use cirrus_client::{Advice, Client, ClientError};
 use cirrus_proto::{Reason, ShardMap};
 use futures::future::try_join_all;
@@ -73,7 +73,7 @@ impl Keys {
     async fn store_in_order(&self, pairs: Vec<Numbered>) -> Result<Stored, ClientError> {
         let mut stored = Stored::default();
         let mut batches = batches(pairs);
-        while let Some(mut batch) = next_batch(&mut batches, self.client.shard_map()) {
+        while let Some(mut batch) = next_batch(&mut batches, self.client.raw().shard_map()) {
             let requests: Vec<PutRequest> = batch.iter().filter_map(|(_, pair)| pair.request(None)).collect();
             let (alive, expired) = (requests.len() as u64, (batch.len() - requests.len()) as u64);
             match self.put(requests).await {
@@ -101,18 +101,22 @@ impl Keys {
         match (requests.pop(), requests.is_empty()) {
             (None, _) => Ok(()),
             // Send a single pair as a put. The error of a batch would also name the operation's number, which means nothing to the user.
-            (Some(only), true) => self.client.put_with(only).await.map(drop),
+            (Some(only), true) => self.client.raw().send(only).await.map(drop),
             (Some(last), false) => {
                 requests.push(last);
                 let operation = |put| WriteOperation { operation: Some(write_operation::Operation::Put(put)) };
-                self.client.batch(requests.into_iter().map(operation).collect()).await.map(drop)
+                self.client
+                    .raw()
+                    .send(BatchRequest { operations: requests.into_iter().map(operation).collect(), request_id: None })
+                    .await
+                    .map(drop)
             }
         }
     }
 
     /// Groups the pairs by shard, and writes to all shards in parallel.
     async fn store_by_shard(&self, pairs: Vec<Numbered>) -> Result<Stored, ClientError> {
-        let map = self.client.shard_map().unwrap_or_else(|| ShardMap::even(1));
+        let map = self.client.raw().shard_map().unwrap_or_else(|| ShardMap::even(1));
         let mut shards: BTreeMap<u32, Vec<Numbered>> = BTreeMap::new();
         for (number, pair) in pairs {
             shards.entry(map.shard_of(&pair.key)).or_default().push((number, pair));

@@ -26,7 +26,7 @@ type Batch = (u64, Vec<AuditEvent>);
 
 pub(super) async fn follow(global: &Global, denied_only: bool, since: Option<u64>, until_now: bool) -> Outcome {
     let client = global.client().await?;
-    let (nodes, (batches, mut received)) = (client.status().await?.nodes, mpsc::channel::<Batch>(16));
+    let (nodes, (batches, mut received)) = (client.admin().status().await?.nodes, mpsc::channel::<Batch>(16));
     let request = FollowAuditRequest { since_ms: since.map_or(0, |since| since.max(1)), denied_only, until_now };
     let is_complete = RefCell::new(true);
     let following: Vec<_> =
@@ -67,7 +67,7 @@ async fn follow_node(
             // This fails only if printing has failed, which ends the command.
             drop(batches.send((node.node_id, events)).await);
         };
-        let ended = client.follow_audit(&node.address, request, pass_on).await;
+        let ended = client.admin().follow_audit(&node.address, request, pass_on).await;
         drop(batches.send((node.node_id, Vec::new())).await);
         match ended {
             Err(error) if error.failure.as_ref().is_some_and(|failure| failure.advice() == Advice::FixRequest) => {

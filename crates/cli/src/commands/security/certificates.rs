@@ -73,13 +73,13 @@ pub(super) async fn run(global: &Global, command: CertCommand) -> Outcome {
             conclude(global, &text, &json!({ "directory": directory, "expires_at_ms": expires_at_ms }), true)
         }
         CertCommand::Status => {
-            print(global, &global.client().await?.get_security_status(GetSecurityStatusRequest {}).await?)
+            print(global, &global.client().await?.admin().get_security_status(GetSecurityStatusRequest {}).await?)
         }
         CertCommand::Rotate { finish } => {
             if finish {
                 renew_own(global).await?;
             }
-            let status = global.client().await?.rotate_authority(RotateAuthorityRequest { finish }).await?;
+            let status = global.client().await?.admin().rotate_authority(RotateAuthorityRequest { finish }).await?;
             renew_own(global).await?;
             print(global, &status)
         }
@@ -101,6 +101,7 @@ async fn issue(client: &Client, account: &str, directory: &Path, ttl_ms: u64) ->
     }
     let key = NewKey::generate()?;
     let issued = client
+        .admin()
         .issue_certificate(IssueCertificateRequest {
             account: account.to_owned(),
             public_key: key.public.clone(),
@@ -147,7 +148,7 @@ fn print(global: &Global, status: &GetSecurityStatusResponse) -> Outcome {
 }
 
 pub(super) async fn invite(global: &Global, node_id: u64, ttl_ms: u64) -> Outcome {
-    let invited = global.client().await?.invite_node(InviteNodeRequest { node_id, ttl_ms }).await?;
+    let invited = global.client().await?.admin().invite_node(InviteNodeRequest { node_id, ttl_ms }).await?;
     if global.output == Format::Table && io::IsTerminal::is_terminal(&io::stdout()) {
         let (join, until) = (global.endpoints.join(","), time(invited.expires_at_ms));
         output::explain(format!(

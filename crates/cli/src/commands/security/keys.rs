@@ -48,20 +48,20 @@ fn node_object(node: &NodeSecurity) -> Value {
 pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
     let advice = if matches!(command, KeyCommand::Rotate) { COPY_AGAIN } else { "" };
     let status = match command {
-        KeyCommand::Status => global.client().await?.get_security_status(GetSecurityStatusRequest {}).await?,
+        KeyCommand::Status => global.client().await?.admin().get_security_status(GetSecurityStatusRequest {}).await?,
         KeyCommand::Rotate => {
-            global.client_for_the_past().await?.rotate_cluster_keys(RotateClusterKeysRequest {}).await?
+            global.client_for_the_past().await?.admin().rotate_cluster_keys(RotateClusterKeysRequest {}).await?
         }
         KeyCommand::Forget { id } => {
             // The cluster accepts an unknown id, so that a request can be repeated. Here it is probably a typing mistake.
             let client = global.client().await?;
-            let listed = client.get_security_status(GetSecurityStatusRequest {}).await?.abandoned_keys;
+            let listed = client.admin().get_security_status(GetSecurityStatusRequest {}).await?.abandoned_keys;
             if listed.iter().all(|key| key.cluster_key_id != id) {
                 return Err(CommandError::local(format!(
                     "{id} is not abandoned: `cirrus key status` names the keys that are"
                 )));
             }
-            client.forget_cluster_key(ForgetClusterKeyRequest { cluster_key_id: id }).await?
+            client.admin().forget_cluster_key(ForgetClusterKeyRequest { cluster_key_id: id }).await?
         }
     };
     let (abandoned, abandoned_keys) = describe_abandoned(&status.abandoned_keys);
@@ -116,10 +116,10 @@ pub(super) async fn erase(global: &Global, users: Vec<OsString>, yes: bool) -> O
             return Err(CommandError::local("nothing was erased"));
         }
     }
-    let erased = client.erase_users(EraseUsersRequest { users }).await?;
+    let erased = client.admin().erase_users(EraseUsersRequest { users }).await?;
     let mut text =
         format!("Erased {names}: {} and {}.", counted(erased.keys, "key"), counted(erased.databases, "database"));
-    let backups = client.backup_status().await.map(|status| status.recent).unwrap_or_else(|error| {
+    let backups = client.admin().backup_status().await.map(|status| status.recent).unwrap_or_else(|error| {
         output::explain(format!("The backups cannot be listed: {}", error.message));
         Vec::new()
     });

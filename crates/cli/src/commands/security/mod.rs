@@ -47,7 +47,8 @@ fn conclude(global: &Global, text: &str, object: &Value, is_good: bool) -> Outco
 /// Makes a change, and says `done` once it is in force.
 async fn change(global: &Global, change: Change, done: &str) -> Outcome {
     let needs_rights = !matches!(change, Change::SetQuota(_));
-    let enforced = global.client().await?.change_access(ChangeAccessRequest { change: Some(change) }).await?.enforced;
+    let enforced =
+        global.client().await?.admin().change_access(ChangeAccessRequest { change: Some(change) }).await?.enforced;
     let note =
         if needs_rights && !enforced { " No rights are checked until an account has the role admin." } else { "" };
     conclude(global, &format!("{done}{note}"), &json!({ "enforced": enforced }), true)

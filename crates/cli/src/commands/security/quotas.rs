@@ -60,7 +60,7 @@ pub(super) async fn quota(global: &Global, command: QuotaCommand) -> Outcome {
             .await
         }
         QuotaCommand::List => {
-            let quotas = global.client().await?.get_access(GetAccessRequest {}).await?.quotas;
+            let quotas = global.client().await?.admin().get_access(GetAccessRequest {}).await?.quotas;
             let row = |quota: &Quota| {
                 let user = if quota.user.is_empty() { "(every user)".to_owned() } else { cell(&quota.user) };
                 [user].into_iter().chain(limits(quota).map(|limit| limit.unwrap_or("-".to_owned()))).collect::<Vec<_>>()
@@ -75,7 +75,7 @@ pub(super) async fn quota(global: &Global, command: QuotaCommand) -> Outcome {
 
 pub(super) async fn usage(global: &Global, user: Option<OsString>) -> Outcome {
     let request = GetUsageRequest { user: user.map(argument_bytes).unwrap_or_default() };
-    let usage = global.client_for_the_past().await?.get_usage(request).await?;
+    let usage = global.client_for_the_past().await?.admin().get_usage(request).await?;
     let row = |usage: &Usage| {
         let taken = [
             size(usage.stored_bytes),

@@ -26,7 +26,7 @@ pub(super) async fn role(global: &Global, command: RoleCommand) -> Outcome {
             change(global, Change::SetLibrary(LibraryRoles { library, roles }), &done).await
         }
         RoleCommand::List => {
-            let access = global.client().await?.get_access(GetAccessRequest {}).await?;
+            let access = global.client().await?.admin().get_access(GetAccessRequest {}).await?;
             let rules =
                 access.roles.iter().flat_map(|role| role.rules.iter().map(|rule| [role.name.clone(), rule.clone()]));
             let mut text = output::table_text(output::table(["ROLE", "RULE"]).add_rows(rules));
@@ -72,7 +72,7 @@ pub(super) async fn account(global: &Global, command: AccountCommand) -> Outcome
             .await
         }
         AccountCommand::List => {
-            let access = global.client().await?.get_access(GetAccessRequest {}).await?;
+            let access = global.client().await?.admin().get_access(GetAccessRequest {}).await?;
             let row = |one: &Account| {
                 [one.name.clone(), one.roles.join(","), if one.has_password { "yes" } else { "no" }.to_owned()]
             };

@@ -22,7 +22,7 @@ pub(super) async fn token(global: &Global, command: TokenCommand) -> Outcome {
         TokenCommand::Create(TokenArgs { account, ttl, only_user, read_only, only_roles }) => {
             let (account, only_user) = (account.unwrap_or_default(), only_user.unwrap_or_default().into());
             let request = CreateTokenRequest { account, ttl_ms: ttl, only_user, read_only, only_roles };
-            let created = global.client().await?.create_token(request).await?;
+            let created = global.client().await?.admin().create_token(request).await?;
             let object = json!({ "token": created.token, "id": format!("{:016x}", created.id), "expires_at_ms": created.expires_at_ms });
             conclude(global, &created.token, &object, true)
         }
@@ -31,7 +31,7 @@ pub(super) async fn token(global: &Global, command: TokenCommand) -> Outcome {
                 Ok(id) if token.len() == 16 => id,
                 _ => {
                     let request = TestAccessRequest { subject: Some(Subject::Token(token)), ..Default::default() };
-                    global.client().await?.test_access(request).await?.token_id
+                    global.client().await?.admin().test_access(request).await?.token_id
                 }
             };
             if id == 0 {
@@ -76,7 +76,7 @@ fn question(words: Vec<OsString>) -> Result<(Vec<String>, TestAccessRequest), Co
 
 pub(super) async fn auth(global: &Global, command: AuthCommand) -> Outcome {
     let AuthCommand::Test { who, request } = command else {
-        let own = global.client().await?.test_access(TestAccessRequest::default()).await?;
+        let own = global.client().await?.admin().test_access(TestAccessRequest::default()).await?;
         let expires = if own.expires_at_ms == 0 { "never".to_owned() } else { time(own.expires_at_ms) };
         let (only_user, token_id) =
             (output::cell(&own.only_user), (own.token_id != 0).then(|| format!("{:016x}", own.token_id)));
@@ -105,7 +105,10 @@ pub(super) async fn auth(global: &Global, command: AuthCommand) -> Outcome {
     let subject = Some(if who.len() > NAME_BYTES_MAX { Subject::Token(who) } else { Subject::Account(who) });
     let (client, mut answer) = (global.client().await?, Default::default());
     for action in actions {
-        answer = client.test_access(TestAccessRequest { subject: subject.clone(), action, ..request.clone() }).await?;
+        answer = client
+            .admin()
+            .test_access(TestAccessRequest { subject: subject.clone(), action, ..request.clone() })
+            .await?;
         if !answer.allowed {
             break;
         }

@@ -29,7 +29,7 @@ pub(super) async fn list(
     let mut found: Vec<SqlDatabaseInfo> = Vec::new();
     let most = limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
     loop {
-        let page = client.list_databases(request.clone()).await?;
+        let page = client.admin().list_databases(request.clone()).await?;
         found.extend(page.databases);
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() || found.len() >= most {
@@ -97,7 +97,7 @@ pub(super) fn object(info: &SqlDatabaseInfo) -> Map<String, Value> {
 }
 
 pub(super) async fn describe(global: &Global, database: SqlDatabase) -> Outcome {
-    let answer = global.client().await?.describe_database(database).await?;
+    let answer = global.client().await?.admin().describe_database(database).await?;
     let info = answer.info.unwrap_or_default();
     match global.output {
         Format::Json => {
@@ -134,7 +134,7 @@ pub(super) async fn describe(global: &Global, database: SqlDatabase) -> Outcome 
 
 pub(super) async fn remove(global: &Global, database: SqlDatabase) -> Outcome {
     let what = format!("{}/{}", cell(&database.user), database.dbname);
-    global.client().await?.remove_database(database).await?;
+    global.client().await?.database(database.user, database.dbname).in_dbfile(database.dbfile).remove().await?;
     match global.output {
         Format::Json => output::json(&json!({ "removed": true }))?,
         Format::Table => output::line(format!("removed {what}"))?,
@@ -152,7 +152,7 @@ pub(super) async fn export(global: &Global, database: SqlDatabase, path: &Path, 
         // Only the leader tells the number, and a weaker read must work without it.
         _ => {
             let request = SqlExportRequest { database: Some(database), consistency: consistency.into() };
-            (client.export_database(request).await?, None)
+            (client.admin().export_database(request).await?, None)
         }
     };
     sqlite_file::check_no_log(path).map_err(CommandError::local)?;
@@ -178,7 +178,7 @@ pub(super) async fn export(global: &Global, database: SqlDatabase, path: &Path, 
 
 pub(super) async fn import(global: &Global, database: SqlDatabase, path: &Path, last_migration: u64) -> Outcome {
     let file = sqlite_file::read(path, FILE_BYTES_MAX).map_err(CommandError::local)?;
-    let answer = global.client().await?.import_migrated_database(database, file, last_migration).await?;
+    let answer = global.client().await?.admin().import_migrated_database(database, file, last_migration).await?;
     match global.output {
         Format::Json => output::json(&json!({ "size_bytes": answer.size_bytes }))?,
         Format::Table => output::line(format!("{} bytes stored", answer.size_bytes))?,

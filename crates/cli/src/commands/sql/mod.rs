@@ -15,7 +15,9 @@ mod transactions;
 
 use std::process::ExitCode;
 
-use cirrus_client::v1::{HistoryQueryRequest, Moment, SqlDatabase, SqlQueryStreamRequest, SqlStatement};
+use cirrus_client::v1::{
+    HistoryQueryRequest, Moment, SqlDatabase, SqlExecuteRequest, SqlQueryStreamRequest, SqlStatement,
+};
 
 use super::Outcome;
 use crate::arguments::{Global, SqlCommand};
@@ -24,14 +26,19 @@ pub(super) async fn run(global: &Global, command: SqlCommand) -> Outcome {
     match command {
         SqlCommand::Exec { database, statements, parameters } => {
             let statements = parameters::bind(statements, parameters)?;
-            let answer = global.client().await?.execute_sql(database.into(), statements).await?;
+            let answer = global
+                .client()
+                .await?
+                .raw()
+                .send(SqlExecuteRequest { database: Some(database.into()), statements, request_id: None })
+                .await?;
             results::print(global.output, &answer.results)?;
             Ok(ExitCode::SUCCESS)
         }
         SqlCommand::Query { database, statements, parameters, at: Some(at_ms), .. } => {
             let (database, statements) = (Some(database.into()), parameters::bind(statements, parameters)?);
             let request = HistoryQueryRequest { database, statements, moment: Some(Moment::at(at_ms)) };
-            results::print(global.output, &global.client_for_the_past().await?.query_past(request).await?.results)?;
+            results::print(global.output, &global.client_for_the_past().await?.raw().send(request).await?.results)?;
             Ok(ExitCode::SUCCESS)
         }
         SqlCommand::Query { database, statements, parameters, consistency, at: None } => {
@@ -40,7 +47,7 @@ pub(super) async fn run(global: &Global, command: SqlCommand) -> Outcome {
                 statements: parameters::bind(statements, parameters)?,
                 consistency: cirrus_client::v1::ReadConsistency::from(consistency).into(),
             };
-            let parts = global.client().await?.stream_sql(request);
+            let parts = global.client().await?.raw().stream_sql(request);
             results::print_parts(global.output, parts).await??;
             Ok(ExitCode::SUCCESS)
         }

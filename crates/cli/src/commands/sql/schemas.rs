@@ -46,7 +46,7 @@ async fn set(
     all.sort_by_key(|migration| migration.number);
     let request =
         SqlPutSchemaRequest { dbname: dbname.clone(), ddl: ddl_text(ddl)?, migrations: all, request_id: None };
-    let answer = global.client().await?.put_schema(request).await?;
+    let answer = global.client().await?.admin().put_schema(request).await?;
     match global.output {
         Format::Json => output::json(&json!({ "version": answer.version, "changed": answer.changed }))?,
         Format::Table => output::line(set_line(&dbname, answer.version, answer.changed))?,
@@ -71,7 +71,7 @@ fn ddl_text(argument: &OsStr) -> Result<String, CommandError> {
 }
 
 async fn show(global: &Global, dbname: String) -> Outcome {
-    let schema = global.client().await?.get_schema(dbname).await?;
+    let schema = global.client().await?.admin().get_schema(dbname).await?;
     match global.output {
         Format::Json => {
             let migrations = schema
@@ -99,7 +99,7 @@ async fn show(global: &Global, dbname: String) -> Outcome {
 }
 
 async fn list(global: &Global) -> Outcome {
-    let schemas = global.client().await?.list_schemas().await?;
+    let schemas = global.client().await?.admin().list_schemas().await?;
     match global.output {
         Format::Json => {
             let schemas = schemas
@@ -125,10 +125,10 @@ async fn import(global: &Global, path: &Path) -> Outcome {
     let mut imported = Vec::new();
     for (dbname, ddl) in config.ddl {
         let request = SqlPutSchemaRequest { dbname: dbname.clone(), ddl, ..Default::default() };
-        imported.push((dbname, client.put_schema(request).await?));
+        imported.push((dbname, client.admin().put_schema(request).await?));
     }
     // Store these settings last, since they make POST /sphivedb serve databases. By then, every dbname should have its schema.
-    client.put_sphivedb_settings(*config.dbfiles.start(), *config.dbfiles.end()).await?;
+    client.admin().put_sphivedb_settings(*config.dbfiles.start(), *config.dbfiles.end()).await?;
     match global.output {
         Format::Json => {
             let schemas = imported.iter().map(
@@ -151,7 +151,7 @@ async fn import(global: &Global, path: &Path) -> Outcome {
 }
 
 async fn status(global: &Global, dbname: String) -> Outcome {
-    let status = global.client().await?.schema_status(dbname).await?;
+    let status = global.client().await?.admin().schema_status(dbname).await?;
     match global.output {
         Format::Json => {
             let versions =
@@ -197,6 +197,7 @@ async fn migrate(global: &Global, dbname: String, rate: u32) -> Outcome {
     let made = global
         .client()
         .await?
+        .admin()
         .migrate_databases(request, |so_far| {
             if global.output == Format::Table && !so_far.done {
                 output::explain(format!("{} looked at, {} upgraded", so_far.examined, so_far.upgraded));

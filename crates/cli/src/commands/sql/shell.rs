@@ -4,7 +4,7 @@ use std::io::{self, BufRead as _, BufWriter, IsTerminal as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use cirrus_client::v1::{SqlDatabase, SqlQueryStreamRequest};
+use cirrus_client::v1::{SqlDatabase, SqlExecuteRequest, SqlQueryStreamRequest};
 use cirrus_client::{Client, Reason};
 use rustyline::DefaultEditor;
 use rustyline::error::ReadlineError;
@@ -172,14 +172,17 @@ impl Shell {
         let Some(commit) = block.end_of_dump.as_ref().filter(|_| load::is_dump(&block.statements)) else {
             return Ok(false);
         };
-        let described = self.client.describe_database(self.database.clone()).await;
+        let described = self.client.admin().describe_database(self.database.clone()).await;
         if !described.is_err_and(|error| error.reason() == Some(Reason::DatabaseNotFound)) {
             return Ok(false);
         }
         let stored = async {
             let (migration, loaded) = (load::migration(commit)?, load::load(&block.statements)?);
-            let answer =
-                self.client.import_migrated_database(self.database.clone(), loaded.file.into(), migration).await?;
+            let answer = self
+                .client
+                .admin()
+                .import_migrated_database(self.database.clone(), loaded.file.into(), migration)
+                .await?;
             Ok::<_, CommandError>((answer.size_bytes, loaded.last_insert_rowid))
         };
         match stored.await {
@@ -206,7 +209,7 @@ impl Shell {
             statements: vec![statement(sql.clone())],
             ..Default::default()
         };
-        match results::print_parts(self.format, self.client.stream_sql(request)).await? {
+        match results::print_parts(self.format, self.client.raw().stream_sql(request)).await? {
             Ok(()) => {}
             // The statement writes after all, or the database does not exist yet. A transaction treats a missing database as empty.
             // Nothing has been printed so far.
@@ -230,7 +233,12 @@ impl Shell {
             }
         };
         let statements = std::mem::take(&mut request.statements).into_iter().map(statement).collect::<Vec<_>>();
-        match self.client.execute_sql(self.database.clone(), statements).await {
+        match self
+            .client
+            .raw()
+            .send(SqlExecuteRequest { database: Some(self.database.clone()), statements, request_id: None })
+            .await
+        {
             Ok(answer) => {
                 self.transactions.answered(&request, &answer.results);
                 results::print(self.format, answer.results.get(request.own).unwrap_or_default())?;
@@ -281,7 +289,7 @@ impl Shell {
                               AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY name";
                 self.execute(tables).await?;
             }
-            [".schema"] => match self.client.describe_database(self.database.clone()).await {
+            [".schema"] => match self.client.admin().describe_database(self.database.clone()).await {
                 Ok(answer) => {
                     for one in answer.objects.iter().filter(|one| !one.sql.is_empty()) {
                         output::line(format!("{};", one.sql))?;

@@ -13,11 +13,13 @@ use tokio::time::{Instant, timeout};
 use tonic::{Request, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::attempt::grpc;
-use crate::node::Node;
-use crate::policy::{Decision, Trouble, decide};
-use crate::request::Route;
-use crate::{Client, ClientError};
+use super::Admin;
+use crate::ClientError;
+use crate::raw::RawClient;
+use crate::transport::attempt::grpc;
+use crate::transport::node::Node;
+use crate::transport::policy::{AttemptError, Decision, decide};
+use crate::transport::request::Route;
 
 const FOLLOW_LOGS: &str = "/cirrus.v1.Procedures/FollowLogs";
 
@@ -26,7 +28,7 @@ const FOLLOW_LOGS: &str = "/cirrus.v1.Procedures/FollowLogs";
 pub enum LogEvent {
     /// A line that a call logged.
     Line(LogLine),
-    /// Lines that a node did not send, because there were too many of them or this follower was too slow.
+    /// Lines that a node did not send, because there were too many of them or this reader was too slow.
     Dropped(DroppedLogLines),
     /// Reports that a node is now being followed, or was lost. The server keeps trying to reach a lost node.
     Node(FollowedNode),
@@ -41,11 +43,11 @@ pub struct Logs {
     events: BoxStream<'static, Result<LogEvent, ClientError>>,
 }
 
-impl Client {
+impl Admin<'_> {
     /// Reads the log lines of procedures on all nodes. This client's timeout only limits the search for a node that serves the stream, not
     /// the stream itself.
-    pub fn follow_logs(&self, request: FollowLogsRequest) -> Logs {
-        let progress = Progress { client: self.clone(), request, open: None, ended: false };
+    pub fn follow_logs(self, request: FollowLogsRequest) -> Logs {
+        let progress = Progress { client: self.raw.clone(), request, open: None, ended: false };
         Logs { events: stream::unfold(progress, Progress::next).boxed() }
     }
 }
@@ -59,7 +61,7 @@ impl Stream for Logs {
 }
 
 struct Progress {
-    client: Client,
+    client: RawClient,
     request: FollowLogsRequest,
     open: Option<(Arc<Node>, Streaming<FollowLogsResponse>)>,
     ended: bool,
@@ -78,17 +80,17 @@ impl Progress {
                 }
                 continue;
             };
-            let trouble = match events.message().await {
+            let cause = match events.message().await {
                 Ok(Some(FollowLogsResponse { event: Some(event) })) => return Some((Ok(event.into()), self)),
                 // An event of a kind that this version does not know.
                 Ok(Some(FollowLogsResponse { event: None })) => continue,
                 Ok(None) if !self.request.follow => return None,
-                Ok(None) => Trouble::Lost("the node ended the stream".to_owned()),
-                Err(status) => Trouble::from_status(&status),
+                Ok(None) => AttemptError::Lost("the node ended the stream".to_owned()),
+                Err(status) => AttemptError::from_status(&status),
             };
             let address = node.address().to_owned();
-            let goes_on = self.request.follow && decide(&trouble, true) != Decision::GiveUp;
-            let error = trouble.into_error(&address, false);
+            let goes_on = self.request.follow && decide(&cause, true) != Decision::GiveUp;
+            let error = cause.into_error(&address, false);
             if !goes_on {
                 self.ended = true;
                 return Some((Err(error), self));
@@ -109,7 +111,7 @@ impl Progress {
                     self.open = Some((node, events));
                     return Ok(());
                 }
-                Err(trouble) => node = self.client.recover(&mut retry, Route::Any, &node, trouble).await?,
+                Err(cause) => node = self.client.recover(&mut retry, Route::Any, &node, cause).await?,
             }
         }
     }
@@ -119,16 +121,16 @@ async fn open(
     node: &Node,
     request: &FollowLogsRequest,
     deadline: Instant,
-) -> Result<Streaming<FollowLogsResponse>, Trouble> {
+) -> Result<Streaming<FollowLogsResponse>, AttemptError> {
     let limit = deadline.saturating_duration_since(Instant::now());
-    let connection = node.connection(limit).await.map_err(Trouble::NotSent)?;
+    let connection = node.connection(limit).await.map_err(AttemptError::NotSent)?;
     let mut grpc = grpc(connection);
     let method = PathAndQuery::from_static(FOLLOW_LOGS);
     let opening = grpc.server_streaming(Request::new(request.clone()), method, ProstCodec::default());
     match timeout(limit, opening).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Ok(Err(status)) => Err(Trouble::from_status(&status)),
-        Err(_) => Err(Trouble::TimedOut(limit)),
+        Ok(Err(status)) => Err(AttemptError::from_status(&status)),
+        Err(_) => Err(AttemptError::TimedOut(limit)),
     }
 }
 

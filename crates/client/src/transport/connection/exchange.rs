@@ -192,7 +192,7 @@ mod tests {
     use tower_service::Service as _;
 
     use super::*;
-    use crate::connection::ClusterName;
+    use crate::transport::connection::ClusterName;
 
     /// Counts the writes, each of which would be a system call on a socket.
     struct CountsWrites(DuplexStream, Arc<AtomicUsize>);

@@ -11,11 +11,12 @@ use futures::stream::{self, BoxStream, StreamExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Request, Streaming};
 
-use crate::attempt::{next_message, open_stream};
-use crate::node::Node;
-use crate::policy::Trouble;
-use crate::request::user;
-use crate::{Client, ClientError};
+use crate::ClientError;
+use crate::raw::RawClient;
+use crate::transport::attempt::{next_message, open_stream};
+use crate::transport::node::Node;
+use crate::transport::policy::AttemptError;
+use crate::transport::request::user;
 
 const QUERY_STREAM: &str = "/cirrus.v1.Sql/QueryStream";
 
@@ -24,7 +25,7 @@ pub struct SqlParts {
     parts: BoxStream<'static, Result<SqlQueryStreamResponse, ClientError>>,
 }
 
-impl Client {
+impl RawClient {
     /// Runs read-only statements whose results may have any size. If the caller stops reading parts, the node waits. The client's timeout
     /// applies to each part; the node limits the time of the whole query, and how long a part may stay unread. If a node is lost before the
     /// first part, another one replaces it. If it is lost later, the stream ends with an error, since the caller already has some parts. An
@@ -46,7 +47,7 @@ impl Stream for SqlParts {
 type Parts = Streaming<SqlQueryStreamResponse>;
 
 struct Progress {
-    client: Client,
+    client: RawClient,
     request: SqlQueryStreamRequest,
     open: Option<(Arc<Node>, Parts)>,
     /// Number of statements whose results are complete.
@@ -77,9 +78,9 @@ impl Progress {
         let limit = self.client.timeout();
         let part = match timeout(limit, next_message(parts)).await {
             Ok(part) => part,
-            Err(_) => Err(Trouble::TimedOut(limit)),
+            Err(_) => Err(AttemptError::TimedOut(limit)),
         };
-        part.map_err(|trouble| trouble.into_error(node.address(), false))
+        part.map_err(|cause| cause.into_error(node.address(), false))
     }
 
     /// Finds a node that can serve the stream, and returns the first part.
@@ -91,14 +92,14 @@ impl Progress {
             let limit = retry.deadline.saturating_duration_since(Instant::now());
             let opened = match timeout_at(retry.deadline, open(&node, &self.request, limit)).await {
                 Ok(opened) => opened,
-                Err(_) => Err(Trouble::TimedOut(limit)),
+                Err(_) => Err(AttemptError::TimedOut(limit)),
             };
             match opened {
                 Ok((parts, first)) => {
                     self.open = Some((node, parts));
                     return Ok(first);
                 }
-                Err(trouble) => node = self.client.recover(&mut retry, route, &node, trouble).await?,
+                Err(cause) => node = self.client.recover(&mut retry, route, &node, cause).await?,
             }
         }
     }
@@ -108,7 +109,7 @@ async fn open(
     node: &Node,
     request: &SqlQueryStreamRequest,
     limit: Duration,
-) -> Result<(Parts, Option<SqlQueryStreamResponse>), Trouble> {
+) -> Result<(Parts, Option<SqlQueryStreamResponse>), AttemptError> {
     let mut parts: Parts = open_stream(node, limit, QUERY_STREAM, Request::new(request.clone())).await?;
     let first = next_message(&mut parts).await?;
     Ok((parts, first))

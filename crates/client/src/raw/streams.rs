@@ -6,17 +6,18 @@ use std::time::Duration;
 use tokio::time::{timeout, timeout_at};
 use tonic::{Request, Streaming};
 
-use crate::attempt::{next_message, open_stream};
-use crate::client::Retry;
-use crate::node::Node;
-use crate::policy::Trouble;
-use crate::request::Route;
-use crate::{Client, ClientError};
+use crate::ClientError;
+use crate::raw::RawClient;
+use crate::raw::Retry;
+use crate::transport::attempt::{next_message, open_stream};
+use crate::transport::node::Node;
+use crate::transport::policy::AttemptError;
+use crate::transport::request::Route;
 
 /// A watcher leaves a node that has been silent for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-impl Client {
+impl RawClient {
     /// Finds a node that serves a stream.
     pub(crate) async fn open_anywhere<R, M>(
         &self,
@@ -31,9 +32,9 @@ impl Client {
         let (limit, mut node) = (self.timeout(), self.router().choose(Route::Any, None));
         loop {
             let opening = open_stream(&node, limit, path, Request::new(request.clone()));
-            match timeout_at(retry.deadline, opening).await.unwrap_or(Err(Trouble::TimedOut(limit))) {
+            match timeout_at(retry.deadline, opening).await.unwrap_or(Err(AttemptError::TimedOut(limit))) {
                 Ok(messages) => return Ok((node, messages)),
-                Err(trouble) => node = self.recover(retry, Route::Any, &node, trouble).await?,
+                Err(cause) => node = self.recover(retry, Route::Any, &node, cause).await?,
             }
         }
     }
@@ -50,8 +51,8 @@ impl Client {
         M: prost::Message + Default + 'static,
     {
         let (node, mut messages) = self.open_anywhere(&mut self.retry(false, true), path, request).await?;
-        let (limit, broken) = (self.timeout(), |trouble: Trouble| trouble.into_error(node.address(), false));
-        let silent = |_| broken(Trouble::TimedOut(limit));
+        let (limit, broken) = (self.timeout(), |cause: AttemptError| cause.into_error(node.address(), false));
+        let silent = |_| broken(AttemptError::TimedOut(limit));
         while let Some(message) = timeout(limit, next_message(&mut messages)).await.map_err(silent)?.map_err(broken)? {
             received(message);
         }
@@ -60,6 +61,6 @@ impl Client {
 }
 
 /// Waits for the next message of a node that is alive.
-pub(crate) async fn next_in_time<M>(messages: &mut Streaming<M>) -> Result<Option<M>, Trouble> {
-    timeout(SILENCE_MAX, next_message(messages)).await.unwrap_or(Err(Trouble::TimedOut(SILENCE_MAX)))
+pub(crate) async fn next_in_time<M>(messages: &mut Streaming<M>) -> Result<Option<M>, AttemptError> {
+    timeout(SILENCE_MAX, next_message(messages)).await.unwrap_or(Err(AttemptError::TimedOut(SILENCE_MAX)))
 }

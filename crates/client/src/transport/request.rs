@@ -20,7 +20,7 @@ use cirrus_proto::v1::{
 
 /// The node to which a request should go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Route<'a> {
+pub enum Route<'a> {
     /// To the leader of the key's shard.
     Key(&'a [u8]),
     /// To the leader of the shard that holds the user's databases.
@@ -31,13 +31,15 @@ pub(crate) enum Route<'a> {
     Any,
 }
 
-/// A request that gets exactly one answer.
-pub(crate) trait UnaryRequest: prost::Message + Clone + 'static {
+/// A request of the protocol that gets exactly one answer. [`RawClient::send`](crate::raw::RawClient::send) takes any of them.
+pub trait UnaryRequest: prost::Message + Clone + 'static {
+    /// The answer.
     type Response: prost::Message + Default + 'static;
     /// The path of the gRPC method.
     const PATH: &'static str;
     /// Whether one attempt may take all of the client's timeout.
     const IS_SLOW: bool = false;
+    /// Returns where the request should go.
     fn route(&self) -> Route<'_>;
     /// Returns the field for the request id, or `None` for reads.
     fn request_id(&mut self) -> Option<&mut Option<RequestId>>;

@@ -10,10 +10,10 @@ use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Response, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::connection::Connection;
-use crate::node::Node;
-use crate::policy::Trouble;
-use crate::request::UnaryRequest;
+use crate::transport::connection::Connection;
+use crate::transport::node::Node;
+use crate::transport::policy::AttemptError;
+use crate::transport::request::UnaryRequest;
 
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
@@ -33,9 +33,9 @@ pub(crate) async fn attempt<R: UnaryRequest>(
     request: &R,
     limit: Duration,
     deadline: HeaderValue,
-) -> Result<Response<R::Response>, Trouble> {
+) -> Result<Response<R::Response>, AttemptError> {
     let started = Instant::now();
-    let connection = node.connection(limit).await.map_err(Trouble::NotSent)?;
+    let connection = node.connection(limit).await.map_err(AttemptError::NotSent)?;
     let mut headers = HeaderMap::with_capacity(4);
     headers.insert(GRPC_TIMEOUT, deadline);
     let message = Request::from_parts(MetadataMap::from_headers(headers), Extensions::new(), request.clone());
@@ -43,8 +43,8 @@ pub(crate) async fn attempt<R: UnaryRequest>(
     let answer = grpc.unary(message, PathAndQuery::from_static(R::PATH), ProstCodec::default());
     match timeout(limit.saturating_sub(started.elapsed()), answer).await {
         Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(status)) => Err(Trouble::from_status(&status)),
-        Err(_) => Err(Trouble::TimedOut(limit)),
+        Ok(Err(status)) => Err(AttemptError::from_status(&status)),
+        Err(_) => Err(AttemptError::TimedOut(limit)),
     }
 }
 
@@ -66,20 +66,20 @@ pub(crate) async fn open_stream<R, M>(
     limit: Duration,
     path: &'static str,
     request: Request<R>,
-) -> Result<Streaming<M>, Trouble>
+) -> Result<Streaming<M>, AttemptError>
 where
     R: prost::Message + 'static,
     M: prost::Message + Default + 'static,
 {
-    let connection = node.connection(limit).await.map_err(Trouble::NotSent)?;
+    let connection = node.connection(limit).await.map_err(AttemptError::NotSent)?;
     let method = PathAndQuery::from_static(path);
     let answer = grpc(connection).server_streaming(request, method, ProstCodec::default()).await;
-    Ok(answer.map_err(|status| Trouble::from_status(&status))?.into_inner())
+    Ok(answer.map_err(|status| AttemptError::from_status(&status))?.into_inner())
 }
 
 /// Waits for the stream's next message. Returns `None` if it has ended.
-pub(crate) async fn next_message<M>(stream: &mut Streaming<M>) -> Result<Option<M>, Trouble> {
-    stream.message().await.map_err(|status| Trouble::from_status(&status))
+pub(crate) async fn next_message<M>(stream: &mut Streaming<M>) -> Result<Option<M>, AttemptError> {
+    stream.message().await.map_err(|status| AttemptError::from_status(&status))
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use parking_lot::{Mutex, RwLock};
 use rand::TryRngCore as _;
 use rand::rngs::OsRng;
 
-use crate::cluster_time::ClusterTime;
+use crate::transport::cluster_time::ClusterTime;
 
 /// The size of a lane's window: the maximum number of sequences, counted from the lowest one that is still waiting for a reply. This is a
 /// quarter of the replies that a shard keeps for a session by default.

@@ -6,19 +6,20 @@ use cirrus_proto::v1::follow_request::Start;
 use cirrus_proto::v1::{FollowRequest, FollowResponse, WatchRequest, WatchResponse};
 use tonic::Streaming;
 
-use crate::client::Retry;
-use crate::node::Node;
-use crate::policy::Trouble;
-use crate::request::Route;
-use crate::streams::next_in_time;
-use crate::{Client, ClientError};
+use crate::ClientError;
+use crate::raw::RawClient;
+use crate::raw::Retry;
+use crate::raw::streams::next_in_time;
+use crate::transport::node::Node;
+use crate::transport::policy::AttemptError;
+use crate::transport::request::Route;
 
 const FOLLOW: &str = "/cirrus.v1.Changes/Follow";
 const WATCH: &str = "/cirrus.v1.KeyValue/Watch";
 
 /// An open stream of changes.
 pub struct Changes {
-    client: Client,
+    client: RawClient,
     /// Its `start` is the last position that was received.
     request: FollowRequest,
     is_watch: bool,
@@ -30,13 +31,13 @@ enum Messages {
     Watch(Streaming<WatchResponse>),
 }
 
-impl Client {
+impl RawClient {
     /// Follows the changes of keys and databases. The stream is established once [`Changes::next`] has returned its first message.
     pub fn follow(&self, request: FollowRequest) -> Changes {
         Changes { client: self.clone(), request, is_watch: false, open: None }
     }
 
-    /// Like [`Client::follow`], for the keys with a prefix.
+    /// Like [`RawClient::follow`], for the keys with a prefix.
     pub fn watch(&self, request: WatchRequest) -> Changes {
         let WatchRequest { prefix, position, batch_size } = request;
         let request =
@@ -68,18 +69,18 @@ impl Changes {
                     })
                 }),
             };
-            let trouble = match message {
+            let cause = match message {
                 Ok(Some(message)) => {
                     self.request.start = Some(Start::Position(message.position.clone()));
                     return Ok(Some(message));
                 }
                 Ok(None) if self.request.until_now => return Ok(None),
-                Ok(None) => Trouble::Lost("the node ended the stream".to_owned()),
-                Err(trouble) => trouble,
+                Ok(None) => AttemptError::Lost("the node ended the stream".to_owned()),
+                Err(cause) => cause,
             };
             let (node, retry) = (Arc::clone(node), retry.get_or_insert_with(|| self.client.retry(false, true)));
             self.open = None;
-            self.client.recover(retry, Route::Any, &node, trouble).await?;
+            self.client.recover(retry, Route::Any, &node, cause).await?;
         }
     }
 

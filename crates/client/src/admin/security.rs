@@ -3,105 +3,106 @@
 use cirrus_proto::v1;
 use tonic::Request;
 
-use crate::attempt::open_stream;
-use crate::policy::Trouble;
-use crate::streams::next_in_time;
-use crate::{Client, ClientError};
+use super::Admin;
+use crate::ClientError;
+use crate::raw::streams::next_in_time;
+use crate::transport::attempt::open_stream;
+use crate::transport::policy::AttemptError;
 
 const FOLLOW_AUDIT: &str = "/cirrus.v1.Access/FollowAudit";
 
-impl Client {
+impl Admin<'_> {
     /// Returns the roles, accounts and quotas.
-    pub async fn get_access(&self, request: v1::GetAccessRequest) -> Result<v1::GetAccessResponse, ClientError> {
-        self.execute(request).await
+    pub async fn get_access(self, request: v1::GetAccessRequest) -> Result<v1::GetAccessResponse, ClientError> {
+        self.raw.send(request).await
     }
 
     /// Changes a role, an account or a quota.
     pub async fn change_access(
-        &self,
+        self,
         request: v1::ChangeAccessRequest,
     ) -> Result<v1::ChangeAccessResponse, ClientError> {
-        self.execute(request).await
+        self.raw.send(request).await
     }
 
     /// Returns a token with at most this client's rights.
-    pub async fn create_token(&self, request: v1::CreateTokenRequest) -> Result<v1::CreateTokenResponse, ClientError> {
-        self.execute(request).await
+    pub async fn create_token(self, request: v1::CreateTokenRequest) -> Result<v1::CreateTokenResponse, ClientError> {
+        self.raw.send(request).await
     }
 
     /// Returns what would be decided, and by which rule.
-    pub async fn test_access(&self, request: v1::TestAccessRequest) -> Result<v1::TestAccessResponse, ClientError> {
-        self.execute(request).await
+    pub async fn test_access(self, request: v1::TestAccessRequest) -> Result<v1::TestAccessResponse, ClientError> {
+        self.raw.send(request).await
     }
 
     /// Returns what users take.
-    pub async fn get_usage(&self, request: v1::GetUsageRequest) -> Result<v1::GetUsageResponse, ClientError> {
-        self.execute(request).await
+    pub async fn get_usage(self, request: v1::GetUsageRequest) -> Result<v1::GetUsageResponse, ClientError> {
+        self.raw.send(request).await
     }
 
     /// Returns each node's certificate and key ring.
     pub async fn get_security_status(
-        &self,
+        self,
         request: v1::GetSecurityStatusRequest,
     ) -> Result<v1::GetSecurityStatusResponse, ClientError> {
-        self.execute(request).await
+        self.raw.send(request).await
     }
 
     /// Returns an invitation for a node.
-    pub async fn invite_node(&self, request: v1::InviteNodeRequest) -> Result<v1::InviteNodeResponse, ClientError> {
-        self.execute(request).await
+    pub async fn invite_node(self, request: v1::InviteNodeRequest) -> Result<v1::InviteNodeResponse, ClientError> {
+        self.raw.send(request).await
     }
 
     /// Returns a certificate for an account.
     pub async fn issue_certificate(
-        &self,
+        self,
         request: v1::IssueCertificateRequest,
     ) -> Result<v1::IssuedCertificate, ClientError> {
-        Ok(self.execute(request).await?.certificate.unwrap_or_default())
+        Ok(self.raw.send(request).await?.certificate.unwrap_or_default())
     }
 
     /// Begins or finishes the change to a new authority.
     pub async fn rotate_authority(
-        &self,
+        self,
         request: v1::RotateAuthorityRequest,
     ) -> Result<v1::GetSecurityStatusResponse, ClientError> {
-        Ok(self.execute(request).await?.status.unwrap_or_default())
+        Ok(self.raw.send(request).await?.status.unwrap_or_default())
     }
 
     /// Makes the nodes wrap their key rings under new keys.
     pub async fn rotate_cluster_keys(
-        &self,
+        self,
         request: v1::RotateClusterKeysRequest,
     ) -> Result<v1::GetSecurityStatusResponse, ClientError> {
-        Ok(self.execute(request).await?.status.unwrap_or_default())
+        Ok(self.raw.send(request).await?.status.unwrap_or_default())
     }
 
     /// Removes an abandoned cluster key from the status. The caller must have destroyed it.
     pub async fn forget_cluster_key(
-        &self,
+        self,
         request: v1::ForgetClusterKeyRequest,
     ) -> Result<v1::GetSecurityStatusResponse, ClientError> {
-        Ok(self.execute(request).await?.status.unwrap_or_default())
+        Ok(self.raw.send(request).await?.status.unwrap_or_default())
     }
 
     /// Destroys users' keys, and with them their data.
-    pub async fn erase_users(&self, request: v1::EraseUsersRequest) -> Result<v1::EraseUsersResponse, ClientError> {
-        self.execute(request).await
+    pub async fn erase_users(self, request: v1::EraseUsersRequest) -> Result<v1::EraseUsersResponse, ClientError> {
+        self.raw.send(request).await
     }
 
     /// Passes the decisions of one node to `received`, until the stream ends. The first empty list follows the kept decisions.
     pub async fn follow_audit(
-        &self,
+        self,
         address: &str,
         request: v1::FollowAuditRequest,
         mut received: impl AsyncFnMut(Vec<v1::AuditEvent>),
     ) -> Result<(), ClientError> {
-        let (node, broken) = (self.router().node(address), |trouble: Trouble| trouble.into_error(address, false));
+        let (node, broken) = (self.raw.router().node(address), |cause: AttemptError| cause.into_error(address, false));
         let opening = tokio::time::timeout(
-            self.timeout(),
-            open_stream(&node, self.timeout(), FOLLOW_AUDIT, Request::new(request)),
+            self.raw.timeout(),
+            open_stream(&node, self.raw.timeout(), FOLLOW_AUDIT, Request::new(request)),
         );
-        let mut messages = opening.await.unwrap_or(Err(Trouble::TimedOut(self.timeout()))).map_err(broken)?;
+        let mut messages = opening.await.unwrap_or(Err(AttemptError::TimedOut(self.raw.timeout()))).map_err(broken)?;
         while let Some(v1::FollowAuditResponse { events }) = next_in_time(&mut messages).await.map_err(broken)? {
             received(events).await;
         }

@@ -17,11 +17,11 @@ use http::HeaderValue;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, timeout};
 
-use crate::attempt::{attempt, deadline_header};
-use crate::connection::ClusterName;
-use crate::node::{Node, REDIAL_PAUSE};
-use crate::request::Route;
-use crate::shard_map::ShardMapView;
+use crate::transport::attempt::{attempt, deadline_header};
+use crate::transport::connection::ClusterName;
+use crate::transport::node::{Node, REDIAL_PAUSE};
+use crate::transport::request::Route;
+use crate::transport::shard_map::ShardMapView;
 use crate::{ClientConfig, ClientError};
 
 /// Maximum number of nodes that are asked for their status at the same time.
@@ -36,7 +36,7 @@ pub(crate) struct Router {
     cluster: ClusterName,
     table: RwLock<Table>,
     /// Picks the node for the next request whose shard has no known leader. Such requests use the nodes in turn.
-    turn: AtomicUsize,
+    next: AtomicUsize,
     /// Whether a refresh is running or scheduled.
     refreshing: AtomicBool,
     refreshed: Mutex<Option<Instant>>,
@@ -109,7 +109,7 @@ impl Router {
             config,
             cluster,
             table: RwLock::new(table),
-            turn: AtomicUsize::new(0),
+            next: AtomicUsize::new(0),
             refreshing: AtomicBool::new(false),
             refreshed: Mutex::new(None),
         })
@@ -124,7 +124,7 @@ impl Router {
             None if route == Route::Any => {}
             _ => self.refresh_soon(),
         }
-        let start = self.turn.fetch_add(1, Ordering::Relaxed);
+        let start = self.next.fetch_add(1, Ordering::Relaxed);
         let count = table.order.len();
         let in_turn = || (0..count).map(|offset| &table.order[(start.wrapping_add(offset)) % count]);
         let chosen = in_turn()
@@ -222,7 +222,7 @@ impl Router {
     async fn ask(&self, nodes_max: usize, limit: Duration) -> Result<(), ClientError> {
         let nodes: Vec<Arc<Node>> = {
             let table = self.table.read();
-            let start = self.turn.fetch_add(1, Ordering::Relaxed);
+            let start = self.next.fetch_add(1, Ordering::Relaxed);
             let count = table.order.len();
             (0..count.min(nodes_max)).map(|offset| Arc::clone(&table.order[(start + offset) % count])).collect()
         };
@@ -249,7 +249,7 @@ impl Router {
                         answers.push(answer);
                     }
                 }
-                Some((node, Err(trouble))) => problem = Some(trouble.into_error(node.address(), false)),
+                Some((node, Err(cause))) => problem = Some(cause.into_error(node.address(), false)),
                 None => break,
             }
         }

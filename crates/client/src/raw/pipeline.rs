@@ -2,7 +2,7 @@
 //!
 //! The caller numbers the requests, and uses these numbers to match the answers. The client adds no request ids, and retries nothing: if
 //! the stream breaks, requests without an answer may have taken effect. To save a hop, open the stream to the node that leads the shard of
-//! the requests' keys ([`Client::leader_address`]). Other nodes forward the requests.
+//! the requests' keys ([`RawClient::leader_address`]). Other nodes forward the requests.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -17,18 +17,19 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::attempt::grpc;
-use crate::node::Node;
-use crate::policy::Trouble;
-use crate::request::Route;
-use crate::{Client, ClientError};
+use crate::ClientError;
+use crate::raw::RawClient;
+use crate::transport::attempt::grpc;
+use crate::transport::node::Node;
+use crate::transport::policy::AttemptError;
+use crate::transport::request::Route;
 
 const PIPELINE: &str = "/cirrus.v1.KeyValue/Pipeline";
 
 /// Maximum number of requests that wait to be written to the stream.
 const QUEUED_REQUESTS: usize = 1024;
 
-impl Client {
+impl RawClient {
     /// Opens a stream to any node that can be reached.
     pub async fn pipeline(&self) -> Result<(PipelineSender, PipelineReceiver), ClientError> {
         // Opening a stream sends no request, so it is safe to try again.
@@ -38,7 +39,7 @@ impl Client {
             let limit = retry.deadline.saturating_duration_since(Instant::now());
             match open(&node, limit).await {
                 Ok(halves) => return Ok(halves),
-                Err(trouble) => node = self.recover(&mut retry, Route::Any, &node, trouble).await?,
+                Err(cause) => node = self.recover(&mut retry, Route::Any, &node, cause).await?,
             }
         }
     }
@@ -46,12 +47,12 @@ impl Client {
     /// Opens a stream to the node at this gRPC address.
     pub async fn pipeline_to(&self, address: &str) -> Result<(PipelineSender, PipelineReceiver), ClientError> {
         let node = self.router().node(address);
-        open(&node, self.timeout()).await.map_err(|trouble| trouble.into_error(address, false))
+        open(&node, self.timeout()).await.map_err(|cause| cause.into_error(address, false))
     }
 }
 
-async fn open(node: &Node, limit: Duration) -> Result<(PipelineSender, PipelineReceiver), Trouble> {
-    let connection = node.connection(limit).await.map_err(Trouble::NotSent)?;
+async fn open(node: &Node, limit: Duration) -> Result<(PipelineSender, PipelineReceiver), AttemptError> {
+    let connection = node.connection(limit).await.map_err(AttemptError::NotSent)?;
     let (requests, queued) = mpsc::channel(QUEUED_REQUESTS);
     let mut grpc = grpc(connection);
     let opening = grpc.streaming(
@@ -64,8 +65,8 @@ async fn open(node: &Node, limit: Duration) -> Result<(PipelineSender, PipelineR
             let receiver = PipelineReceiver { responses: answer.into_inner(), address: node.address().to_owned() };
             Ok((PipelineSender { requests }, receiver))
         }
-        Ok(Err(status)) => Err(Trouble::from_status(&status)),
-        Err(_) => Err(Trouble::TimedOut(limit)),
+        Ok(Err(status)) => Err(AttemptError::from_status(&status)),
+        Err(_) => Err(AttemptError::TimedOut(limit)),
     }
 }
 
@@ -99,9 +100,9 @@ impl PipelineReceiver {
     }
 
     fn error(&self, status: &tonic::Status) -> ClientError {
-        let trouble = Trouble::from_status(status);
-        let outcome_unknown = trouble.outcome_unknown();
-        trouble.into_error(&self.address, outcome_unknown)
+        let cause = AttemptError::from_status(status);
+        let outcome_unknown = cause.outcome_unknown();
+        cause.into_error(&self.address, outcome_unknown)
     }
 }
 

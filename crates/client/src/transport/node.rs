@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 use tokio::time::{Instant, timeout};
 
 use crate::ClientConfig;
-use crate::connection::{ClusterName, Connection};
+use crate::transport::connection::{ClusterName, Connection};
 
 /// After a failed attempt to connect, requests fail immediately for this long, instead of trying to connect again.
 pub(crate) const REDIAL_PAUSE: Duration = Duration::from_millis(50);
@@ -18,7 +18,7 @@ pub(crate) struct Node {
     address: String,
     slots: Box<[Slot]>,
     /// Picks the slot for the next request. Requests use the slots in turn.
-    turn: AtomicUsize,
+    next: AtomicUsize,
     /// Whether the node could not be reached, or stopped answering. Other nodes are preferred until it answers again.
     suspect: Arc<AtomicBool>,
     config: Arc<ClientConfig>,
@@ -44,7 +44,7 @@ impl Node {
         Node {
             address: address.to_owned(),
             slots: (0..config.connections_per_node.max(1)).map(|_| Slot::default()).collect(),
-            turn: AtomicUsize::new(0),
+            next: AtomicUsize::new(0),
             suspect: Arc::new(AtomicBool::new(false)),
             config: Arc::clone(config),
             cluster: Arc::clone(cluster),
@@ -69,7 +69,7 @@ impl Node {
     pub(crate) async fn connection(&self, limit: Duration) -> Result<Connection, String> {
         let slot = match &*self.slots {
             [only] => only,
-            slots => &slots[self.turn.fetch_add(1, Ordering::Relaxed) % slots.len()],
+            slots => &slots[self.next.fetch_add(1, Ordering::Relaxed) % slots.len()],
         };
         match slot.open() {
             Some(connection) => Ok(connection),

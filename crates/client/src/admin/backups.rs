@@ -1,0 +1,62 @@
+//! Backups and restores.
+
+use cirrus_proto::v1::{self, RestoreRequest, RestoreResponse, RestoreUsersRequest, RestoreUsersResponse};
+use tonic::Code;
+
+use super::Admin;
+use crate::ClientError;
+
+const RESTORE: &str = "/cirrus.v1.Backups/Restore";
+const RESTORE_USERS: &str = "/cirrus.v1.History/RestoreUsers";
+
+impl Admin<'_> {
+    /// Begins a backup. [`Admin::backup_status`] shows its progress.
+    pub async fn create_backup(
+        self,
+        request: v1::CreateBackupRequest,
+    ) -> Result<v1::CreateBackupResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Returns where the cluster writes backups, and how far it is.
+    pub async fn backup_status(self) -> Result<v1::GetBackupStatusResponse, ClientError> {
+        self.raw.send(v1::GetBackupStatusRequest {}).await
+    }
+
+    /// Sets when the cluster backs itself up, and which backups it keeps.
+    pub async fn schedule_backups(self, schedule: v1::BackupSchedule) -> Result<(), ClientError> {
+        self.raw.send(v1::ScheduleBackupsRequest { schedule: Some(schedule) }).await.map(drop)
+    }
+
+    /// Stops writing to a URL; to the archive if the URL is empty.
+    pub async fn stop_backups(self, url: String) -> Result<v1::StopBackupsResponse, ClientError> {
+        self.raw.send(v1::StopBackupsRequest { url }).await
+    }
+
+    /// Fills this empty cluster from an archive. The client's timeout applies to the time between two reports of progress. Dropping the
+    /// future cancels the restore.
+    pub async fn restore(
+        self,
+        request: RestoreRequest,
+        mut progress: impl FnMut(&RestoreResponse),
+    ) -> Result<v1::Origin, ClientError> {
+        let mut restored = None;
+        self.raw
+            .run_job(RESTORE, &request, |message: RestoreResponse| {
+                progress(&message);
+                restored = message.restored;
+            })
+            .await?;
+        restored.ok_or_else(|| ClientError::new(Code::Unavailable, "the restore ended before it was done"))
+    }
+
+    /// Returns users to a past moment, or copies them, and calls `finished` for each. The client's timeout applies to the node's silence.
+    pub async fn restore_users(
+        self,
+        request: RestoreUsersRequest,
+        mut finished: impl FnMut(v1::UserDifference),
+    ) -> Result<(), ClientError> {
+        let received = |message: RestoreUsersResponse| message.finished.into_iter().for_each(&mut finished);
+        self.raw.run_job(RESTORE_USERS, &request, received).await
+    }
+}

@@ -1,0 +1,108 @@
+//! Requests for the cluster's status, and requests that change its nodes and settings.
+
+use cirrus_proto::v1::{
+    self, StatusRequest, StatusResponse, StatusScope, VerifyOutcome, VerifyRequest, VerifyResponse,
+};
+
+use super::Admin;
+use crate::ClientError;
+use crate::transport::attempt::{attempt, deadline_header};
+
+const VERIFY: &str = "/cirrus.v1.Cluster/Verify";
+
+impl Admin<'_> {
+    /// Returns the cluster's status as some node sees it.
+    pub async fn status(self) -> Result<StatusResponse, ClientError> {
+        self.raw.send(StatusRequest::default()).await
+    }
+
+    /// Returns the cluster's status as the node at `address` sees it. Makes only one attempt.
+    pub async fn status_of(self, address: &str) -> Result<StatusResponse, ClientError> {
+        self.status_in(address, StatusScope::Unspecified).await
+    }
+
+    /// Like [`Admin::status_of`], with as much detail as the scope asks for.
+    pub async fn status_in(self, address: &str, scope: StatusScope) -> Result<StatusResponse, ClientError> {
+        let node = self.raw.router().node(address);
+        match attempt(&node, &StatusRequest::from(scope), self.raw.timeout(), deadline_header(self.raw.timeout())).await
+        {
+            Ok(answer) => Ok(answer.into_inner()),
+            Err(cause) => Err(cause.into_error(address, false)),
+        }
+    }
+
+    /// Reserves an id for a new node.
+    pub async fn add_node(self, request: v1::AddNodeRequest) -> Result<v1::AddNodeResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Begins to move all leaders and replicas off a node, or cancels that.
+    pub async fn drain_node(self, request: v1::DrainNodeRequest) -> Result<v1::DrainNodeResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Begins to remove a node for good.
+    pub async fn remove_node(self, request: v1::RemoveNodeRequest) -> Result<v1::RemoveNodeResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Plans splits, or cancels those that have not begun.
+    pub async fn split_shards(self, request: v1::SplitShardsRequest) -> Result<v1::SplitShardsResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Returns the running and the coming moves.
+    pub async fn get_plan(self) -> Result<v1::GetPlanResponse, ClientError> {
+        self.raw.send(v1::GetPlanRequest {}).await
+    }
+
+    /// Pauses or resumes the moves.
+    pub async fn pause_moves(self, request: v1::PauseMovesRequest) -> Result<v1::PauseMovesResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Returns the cluster's last events.
+    pub async fn list_events(self) -> Result<v1::ListEventsResponse, ClientError> {
+        self.raw.send(v1::ListEventsRequest {}).await
+    }
+
+    /// Returns the kept versions of the cluster's settings.
+    pub async fn get_settings(self) -> Result<v1::GetSettingsResponse, ClientError> {
+        self.raw.send(v1::GetSettingsRequest {}).await
+    }
+
+    /// Changes the cluster's settings.
+    pub async fn change_settings(
+        self,
+        request: v1::ChangeSettingsRequest,
+    ) -> Result<v1::ChangeSettingsResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Makes shards that have lost their majority for good go on with the surviving replicas, or only reports what that would lose.
+    pub async fn recover_cluster(self, request: v1::RecoverRequest) -> Result<v1::RecoverResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Raises the feature level, after which older versions cannot return.
+    pub async fn finalize_upgrade(self) -> Result<v1::FinalizeUpgradeResponse, ClientError> {
+        self.raw.send(v1::FinalizeUpgradeRequest {}).await
+    }
+
+    /// Compares the replicas of each shard, and calls `found` with each result as soon as it is known. The client's timeout applies to the
+    /// time between two messages, and not to the whole comparison. The node sends several messages per second. If the node is lost, the
+    /// caller must start again.
+    pub async fn verify(
+        self,
+        request: VerifyRequest,
+        mut found: impl FnMut(VerifyResponse),
+    ) -> Result<(), ClientError> {
+        self.raw
+            .run_job(VERIFY, &request, |shard: VerifyResponse| {
+                if shard.outcome() != VerifyOutcome::UnderWay {
+                    found(shard);
+                }
+            })
+            .await
+    }
+}

@@ -1,0 +1,173 @@
+//! Schemas, and whole databases: listing, exporting and importing them.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use cirrus_proto::v1::{
+    SqlDatabase, SqlDescribeRequest, SqlDescribeResponse, SqlExportRequest, SqlExportResponse, SqlGetSchemaRequest,
+    SqlImportRequest, SqlImportResponse, SqlListRequest, SqlListResponse, SqlListSchemasRequest,
+    SqlListSchemasResponse, SqlMigrateDatabasesRequest, SqlMigrateDatabasesResponse, SqlPutSchemaRequest,
+    SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlSchema, SqlSchemaStatusRequest, SqlSchemaStatusResponse,
+};
+use http::uri::PathAndQuery;
+use tokio::time::{Instant, timeout_at};
+use tonic::{Code, Request, Streaming};
+use tonic_prost::ProstCodec;
+
+use super::Admin;
+use crate::ClientError;
+use crate::transport::attempt::{grpc, next_message, open_stream};
+use crate::transport::node::Node;
+use crate::transport::policy::AttemptError;
+use crate::transport::request::{Route, user};
+
+const EXPORT: &str = "/cirrus.v1.Sql/Export";
+const IMPORT: &str = "/cirrus.v1.Sql/Import";
+const MIGRATE: &str = "/cirrus.v1.Sql/MigrateDatabases";
+
+/// Maximum size of the part of a file that one message carries, in bytes.
+const CHUNK_BYTES: usize = 256 * 1024;
+
+impl Admin<'_> {
+    /// Returns a database's tables, indexes, views and triggers.
+    pub async fn describe_database(self, database: SqlDatabase) -> Result<SqlDescribeResponse, ClientError> {
+        self.raw.send(SqlDescribeRequest { database: Some(database), ..Default::default() }).await
+    }
+
+    /// Returns a page of the databases that match the request.
+    pub async fn list_databases(self, request: SqlListRequest) -> Result<SqlListResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Stores the next version of a dbname's schema.
+    pub async fn put_schema(self, request: SqlPutSchemaRequest) -> Result<SqlPutSchemaResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Returns the schema of a dbname.
+    pub async fn get_schema(self, dbname: impl Into<String>) -> Result<SqlSchema, ClientError> {
+        let answer = self.raw.send(SqlGetSchemaRequest { dbname: dbname.into() }).await?;
+        answer.schema.ok_or_else(|| ClientError::new(Code::Internal, "the answer has no schema"))
+    }
+
+    /// Returns the schemas of all dbnames, without their DDL.
+    pub async fn list_schemas(self) -> Result<Vec<SqlSchema>, ClientError> {
+        Ok(self.list_schemas_with_dbfiles().await?.schemas)
+    }
+
+    /// Like [`Admin::list_schemas`], with the dbfiles that clients may use through POST /sphivedb.
+    pub async fn list_schemas_with_dbfiles(self) -> Result<SqlListSchemasResponse, ClientError> {
+        self.raw.send(SqlListSchemasRequest {}).await
+    }
+
+    /// Counts the databases of a dbname by schema version.
+    pub async fn schema_status(self, dbname: impl Into<String>) -> Result<SqlSchemaStatusResponse, ClientError> {
+        self.raw.send(SqlSchemaStatusRequest { dbname: dbname.into() }).await
+    }
+
+    /// Sets the range of dbfiles that clients may use through POST /sphivedb.
+    pub async fn put_sphivedb_settings(self, first_dbfile: u32, last_dbfile: u32) -> Result<(), ClientError> {
+        let request = SqlPutSphivedbSettingsRequest { first_dbfile, last_dbfile, request_id: None };
+        self.raw.send(request).await.map(drop)
+    }
+
+    /// Upgrades the databases of a dbname to its schema's version, and reports progress. If called again, it continues with the databases
+    /// that are still outdated. The client's timeout only limits the time for connecting.
+    pub async fn migrate_databases(
+        self,
+        request: SqlMigrateDatabasesRequest,
+        mut progress: impl FnMut(&SqlMigrateDatabasesResponse),
+    ) -> Result<SqlMigrateDatabasesResponse, ClientError> {
+        let node = self.raw.router().choose(Route::Any, None);
+        let broken = |cause: AttemptError| cause.into_error(node.address(), false);
+        let opened = open_stream(&node, self.raw.timeout(), MIGRATE, Request::new(request)).await;
+        let mut messages: Streaming<SqlMigrateDatabasesResponse> = opened.map_err(broken)?;
+        while let Some(message) = next_message(&mut messages).await.map_err(broken)? {
+            progress(&message);
+            if message.done {
+                return Ok(message);
+            }
+        }
+        Err(ClientError::new(Code::Unavailable, "the walk ended before it was done"))
+    }
+
+    /// Exports a database as a file for SQLite's own tools. If the node is lost during the export, the export starts again on another node.
+    pub async fn export_database(self, request: SqlExportRequest) -> Result<Bytes, ClientError> {
+        let mut retry = self.raw.retry(false, true);
+        let route = user(request.database.as_ref());
+        let mut node = self.raw.router().choose(route, None);
+        loop {
+            let limit = retry.deadline.saturating_duration_since(Instant::now());
+            let exported = match timeout_at(retry.deadline, export(&node, &request, limit)).await {
+                Ok(exported) => exported,
+                Err(_) => Err(AttemptError::TimedOut(limit)),
+            };
+            match exported {
+                Ok(file) => return Ok(file),
+                Err(cause) => node = self.raw.recover(&mut retry, route, &node, cause).await?,
+            }
+        }
+    }
+
+    /// Stores a SQLite file as a new database. Makes only one attempt; if its outcome is unknown, check with [`Admin::describe_database`].
+    pub async fn import_database(self, database: SqlDatabase, file: Bytes) -> Result<SqlImportResponse, ClientError> {
+        self.import_migrated_database(database, file, 0).await
+    }
+
+    /// Like [`Admin::import_database`], for a file that has had its schema's migrations up to this number.
+    pub async fn import_migrated_database(
+        self,
+        database: SqlDatabase,
+        file: Bytes,
+        migration: u64,
+    ) -> Result<SqlImportResponse, ClientError> {
+        let limit = self.raw.timeout();
+        let deadline = Instant::now() + limit;
+        let node = self.raw.router().choose(user(Some(&database)), None);
+        let imported = match timeout_at(deadline, import(&node, database, file, migration, limit)).await {
+            Ok(imported) => imported,
+            Err(_) => Err(AttemptError::TimedOut(limit)),
+        };
+        imported.map_err(|cause| {
+            let unknown = cause.outcome_unknown();
+            cause.into_error(node.address(), unknown)
+        })
+    }
+}
+
+async fn export(
+    node: &Arc<Node>,
+    request: &SqlExportRequest,
+    limit: std::time::Duration,
+) -> Result<Bytes, AttemptError> {
+    let mut message = Request::new(request.clone());
+    message.set_timeout(limit);
+    let mut chunks: Streaming<SqlExportResponse> = open_stream(node, limit, EXPORT, message).await?;
+    let mut file = BytesMut::new();
+    while let Some(next) = next_message(&mut chunks).await? {
+        file.extend_from_slice(&next.chunk);
+    }
+    Ok(file.freeze())
+}
+
+async fn import(
+    node: &Arc<Node>,
+    database: SqlDatabase,
+    file: Bytes,
+    migration: u64,
+    limit: std::time::Duration,
+) -> Result<SqlImportResponse, AttemptError> {
+    let connection = node.connection(limit).await.map_err(AttemptError::NotSent)?;
+    let mut messages = vec![SqlImportRequest { database: Some(database), chunk: Bytes::new(), migration }];
+    let chunk = |start: usize| SqlImportRequest {
+        database: None,
+        migration: 0,
+        chunk: file.slice(start..file.len().min(start + CHUNK_BYTES)),
+    };
+    messages.extend((0..file.len()).step_by(CHUNK_BYTES).map(chunk));
+    let mut message = Request::new(futures::stream::iter(messages));
+    message.set_timeout(limit);
+    let method = PathAndQuery::from_static(IMPORT);
+    let answer = grpc(connection).client_streaming(message, method, ProstCodec::default()).await;
+    Ok(answer.map_err(|status| AttemptError::from_status(&status))?.into_inner())
+}

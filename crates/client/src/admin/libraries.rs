@@ -1,0 +1,115 @@
+//! Procedure libraries, their schedules, and their running calls.
+
+use bytes::Bytes;
+use cirrus_proto::v1::{
+    ActivateLibraryRequest, ActivateLibraryResponse, DeleteLibraryRequest, DeleteScheduleRequest,
+    DeleteScheduleResponse, GetLibraryRequest, GetLibraryResponse, KillCallRequest, Library, LibraryLimits,
+    ListLibrariesRequest, ListLibrariesResponse, ListLibraryVersionsRequest, ListLibraryVersionsResponse,
+    ListRunningCallsRequest, ListRunningCallsResponse, ListSchedulesRequest, ListSchedulesResponse,
+    RollbackLibraryRequest, RollbackLibraryResponse, ScheduleProcedureRequest, ScheduleProcedureResponse,
+    SetLibraryLimitsRequest, UploadLibraryRequest, UploadLibraryResponse,
+};
+use tonic::Code;
+
+use super::Admin;
+use crate::ClientError;
+
+impl Admin<'_> {
+    /// Stores source code as the next version of the library `name`, and activates it.
+    pub async fn upload_library(
+        self,
+        name: impl Into<String>,
+        source: impl Into<Bytes>,
+    ) -> Result<Library, ClientError> {
+        let request = UploadLibraryRequest { name: name.into(), source: source.into(), ..Default::default() };
+        let answer = self.upload_library_with(request).await?;
+        answer.library.ok_or_else(|| ClientError::new(Code::Internal, "the answer names no library"))
+    }
+
+    /// Stores source code as the next version of a library, with the options of the request.
+    pub async fn upload_library_with(
+        self,
+        request: UploadLibraryRequest,
+    ) -> Result<UploadLibraryResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Makes a stored version the active one, or the canary, which runs only a share of the calls.
+    pub async fn activate_library(
+        self,
+        request: ActivateLibraryRequest,
+    ) -> Result<ActivateLibraryResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Undoes a library's last activation.
+    pub async fn rollback_library(
+        self,
+        request: RollbackLibraryRequest,
+    ) -> Result<RollbackLibraryResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Changes the limits on a library's calls on each node. Limits that the request omits stay the same. Returns the new limits.
+    pub async fn set_library_limits(self, request: SetLibraryLimitsRequest) -> Result<LibraryLimits, ClientError> {
+        let answer = self.raw.send(request).await?;
+        answer.limits.ok_or_else(|| ClientError::new(Code::Internal, "the answer names no limits"))
+    }
+
+    /// Returns every version of a library, and the history of its activations.
+    pub async fn list_library_versions(
+        self,
+        name: impl Into<String>,
+    ) -> Result<ListLibraryVersionsResponse, ClientError> {
+        self.raw.send(ListLibraryVersionsRequest { name: name.into() }).await
+    }
+
+    /// Returns all libraries, sorted by name.
+    pub async fn list_libraries(self) -> Result<Vec<Library>, ClientError> {
+        Ok(self.list_libraries_with_limits().await?.libraries)
+    }
+
+    /// Returns all libraries, sorted by name, and the limits that were set for their calls.
+    pub async fn list_libraries_with_limits(self) -> Result<ListLibrariesResponse, ClientError> {
+        self.raw.send(ListLibrariesRequest {}).await
+    }
+
+    /// Returns a version of a library with its source. Version 0 means the active one.
+    pub async fn get_library(self, name: impl Into<String>, version: u64) -> Result<GetLibraryResponse, ClientError> {
+        self.raw.send(GetLibraryRequest { name: name.into(), version }).await
+    }
+
+    /// Removes a version of a library, or the whole library if `version` is 0. Returns false if it did not exist.
+    pub async fn delete_library(self, name: impl Into<String>, version: u64) -> Result<bool, ClientError> {
+        let request = DeleteLibraryRequest { name: name.into(), version, request_id: None };
+        Ok(self.raw.send(request).await?.deleted)
+    }
+
+    /// Returns the calls that are running now on all nodes.
+    pub async fn list_running_calls(self) -> Result<ListRunningCallsResponse, ClientError> {
+        self.raw.send(ListRunningCallsRequest {}).await
+    }
+
+    /// Kills a call from [`Admin::list_running_calls`]. Returns false if it had already ended.
+    pub async fn kill_call(self, call_id: impl Into<String>) -> Result<bool, ClientError> {
+        Ok(self.raw.send(KillCallRequest { call_id: call_id.into() }).await?.killed)
+    }
+
+    /// Creates a schedule that calls a procedure periodically. Creating the same schedule again changes nothing.
+    pub async fn schedule_procedure(
+        self,
+        request: ScheduleProcedureRequest,
+    ) -> Result<ScheduleProcedureResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Returns every schedule, with the time of its next run and the result of its last one.
+    pub async fn list_schedules(self) -> Result<ListSchedulesResponse, ClientError> {
+        self.raw.send(ListSchedulesRequest {}).await
+    }
+
+    /// Ends a schedule. Once this has returned, the schedule does not run again.
+    pub async fn delete_schedule(self, name: impl Into<String>) -> Result<DeleteScheduleResponse, ClientError> {
+        self.raw.send(DeleteScheduleRequest { name: name.into(), request_id: None }).await
+    }
+}

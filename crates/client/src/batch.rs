@@ -1,0 +1,93 @@
+//! Writes that take effect together.
+
+use cirrus_proto::v1::write_operation::Operation;
+use cirrus_proto::v1::{BatchRequest, DeleteRequest, IncrementRequest, WriteOperation, write_result};
+
+use crate::entry::owned;
+use crate::raw::RawClient;
+use crate::sql::{Database, Statement, StatementResult};
+use crate::{ClientError, Condition, PutOptions, Result};
+
+/// The writes of [`Client::batch`](crate::Client::batch). They run in order, and each sees the changes of the earlier ones.
+#[derive(Clone, Debug, Default)]
+#[must_use = "a batch does nothing until it is passed to `Client::batch`"]
+pub struct Batch {
+    operations: Vec<WriteOperation>,
+}
+
+/// The result of one write of a [`Batch`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum BatchResult {
+    /// A value was stored.
+    Put {
+        /// Its version.
+        version: u64,
+    },
+    /// A key has no value any more.
+    Delete {
+        /// Whether it had one.
+        existed: bool,
+    },
+    /// A number was changed.
+    Increment {
+        /// The sum.
+        value: i64,
+    },
+    /// A statement ran.
+    Sql(StatementResult),
+}
+
+impl Batch {
+    /// Returns a batch without writes.
+    pub fn new() -> Self {
+        Batch::default()
+    }
+
+    /// Adds what [`Client::put`](crate::Client::put) does.
+    pub fn put(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        self.put_with(key, value, PutOptions::new())
+    }
+
+    /// Adds what [`Client::put_with`](crate::Client::put_with) does.
+    pub fn put_with(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, options: PutOptions) -> Self {
+        self.push(Operation::Put(options.request(owned(key), owned(value))))
+    }
+
+    /// Adds what [`Client::delete`](crate::Client::delete) does.
+    pub fn delete(self, key: impl AsRef<[u8]>) -> Self {
+        self.push(Operation::Delete(DeleteRequest { key: owned(key), ..Default::default() }))
+    }
+
+    /// Adds what [`Client::delete_if`](crate::Client::delete_if) does.
+    pub fn delete_if(self, key: impl AsRef<[u8]>, condition: Condition) -> Self {
+        let condition = Some(condition.to_message());
+        self.push(Operation::Delete(DeleteRequest { key: owned(key), condition, request_id: None }))
+    }
+
+    /// Adds what [`Client::increment`](crate::Client::increment) does.
+    pub fn increment(self, key: impl AsRef<[u8]>, delta: i64) -> Self {
+        self.push(Operation::Increment(IncrementRequest { key: owned(key), delta, ..Default::default() }))
+    }
+
+    /// Adds a statement. The databases of the user `ada` are in the same shard as the keys with the hash tag `{ada}`.
+    pub fn sql(self, database: &Database, statement: Statement) -> Self {
+        self.push(Operation::Sql(database.execute_request(vec![statement.into_message()])))
+    }
+
+    fn push(mut self, operation: Operation) -> Self {
+        self.operations.push(WriteOperation { operation: Some(operation) });
+        self
+    }
+
+    pub(crate) async fn send(self, client: &RawClient) -> Result<Vec<BatchResult>> {
+        let answer = client.send(BatchRequest { operations: self.operations, request_id: None }).await?;
+        let results = answer.results.into_iter().map(|result| match result.result {
+            Some(write_result::Result::Put(put)) => Ok(BatchResult::Put { version: put.version }),
+            Some(write_result::Result::Delete(delete)) => Ok(BatchResult::Delete { existed: delete.deleted }),
+            Some(write_result::Result::Increment(sum)) => Ok(BatchResult::Increment { value: sum.value }),
+            Some(write_result::Result::Sql(sql)) => StatementResult::only(sql.results).map(BatchResult::Sql),
+            None => Err(ClientError::malformed_answer("lacks the result of a write")),
+        });
+        results.collect()
+    }
+}

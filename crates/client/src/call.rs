@@ -1,0 +1,80 @@
+//! Calls procedures.
+
+use bytes::Bytes;
+use cirrus_proto::v1::CallRequest;
+
+use crate::entry::owned;
+use crate::{Client, ClientError, Consistency, LuaValue, Params, Result};
+
+/// The options of [`Client::call_with`].
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct CallOptions {
+    more_keys: Vec<Bytes>,
+    consistency: Option<Consistency>,
+}
+
+impl CallOptions {
+    /// One key, and the default consistency.
+    pub fn new() -> Self {
+        CallOptions::default()
+    }
+
+    /// Passes a further key, before the arguments. If it is in another shard, the call fails with `CROSS_SHARD` before it runs.
+    pub fn also_key(mut self, key: impl AsRef<[u8]>) -> Self {
+        self.more_keys.push(owned(key));
+        self
+    }
+
+    /// Sets how recent the data of a read-only procedure must be. Other procedures then fail with `NOT_READ_ONLY`.
+    pub fn consistency(self, consistency: Consistency) -> Self {
+        CallOptions { consistency: Some(consistency), ..self }
+    }
+}
+
+impl Client {
+    /// Runs a procedure ("library.function" or "library@version.function") atomically in the key's shard, and returns its result. The
+    /// procedure gets the key, and then the arguments. If it raises an error, nothing is written.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// assert_eq!(client.call("counters.incr", "hits", [5]).await?.as_i64(), Some(5));
+    /// client.call("counters.reset", "hits", ()).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn call(&self, procedure: &str, key: impl AsRef<[u8]>, args: impl Params<LuaValue>) -> Result<LuaValue> {
+        self.call_with(procedure, key, args, CallOptions::new()).await
+    }
+
+    /// Like [`Client::call`], with further keys or another consistency.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// use cirrus_client::CallOptions;
+    ///
+    /// client.admin().upload_library("keys", "function copy(from, to) kv.put(to, kv.get(from)) end").await?;
+    /// client.put("{ada}.draft", "Dear Charles").await?;
+    /// client.call_with("keys.copy", "{ada}.draft", (), CallOptions::new().also_key("{ada}.letter")).await?;
+    /// assert_eq!(client.get("{ada}.letter").await?, Some("Dear Charles".into()));
+    /// # Ok(()) }
+    /// ```
+    pub async fn call_with(
+        &self,
+        procedure: &str,
+        key: impl AsRef<[u8]>,
+        args: impl Params<LuaValue>,
+        options: CallOptions,
+    ) -> Result<LuaValue> {
+        let request = CallRequest {
+            procedure: procedure.to_owned(),
+            key: owned(key),
+            more_keys: options.more_keys,
+            values: args.into_values().into_iter().map(LuaValue::into_message).collect(),
+            typed_result: true,
+            consistency: options.consistency.map_or(0, Consistency::to_field),
+            ..Default::default()
+        };
+        let result = self.raw().send(request).await?.value;
+        result.map(LuaValue::from_message).ok_or_else(|| ClientError::malformed_answer("lacks the procedure's result"))
+    }
+}

@@ -1,0 +1,257 @@
+//! The level below the everyday API: sends the protocol's own messages ([`v1`](crate::v1)), with routing, request ids and retries.
+//!
+//! It is for programs that need what [`Client`](crate::Client) leaves out, such as their own request ids, dry runs, reads of the past or
+//! pipelines, or that must not copy a value. A failed condition is a flag in the answer here, as it is in the protocol.
+
+mod changes;
+mod pipeline;
+mod scan;
+mod sql_parts;
+pub(crate) mod streams;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_proto::v1::ScanRequest;
+use cirrus_proto::{LEADER_METADATA, ShardMap};
+use http::HeaderValue;
+use tokio::time::Instant;
+
+use crate::transport::attempt::{attempt, deadline_header};
+use crate::transport::node::Node;
+use crate::transport::policy::{AttemptError, Backoff, Decision, decide};
+use crate::transport::request::Route;
+use crate::transport::request_ids::{RequestIds, Ticket};
+use crate::transport::router::Router;
+use crate::{Authorization, ClientConfig, ClientError};
+
+pub use crate::transport::request::UnaryRequest;
+pub use changes::Changes;
+pub use pipeline::{PipelineReceiver, PipelineSender};
+pub use scan::Pairs;
+pub use sql_parts::SqlParts;
+
+/// Do not begin an attempt if less time is left. It would probably time out, and hide the reason for which the previous one failed.
+const ATTEMPT_MIN: Duration = Duration::from_millis(10);
+
+/// What [`Client::raw`](crate::Client::raw) returns. Clones are cheap and share connections, the shard map and the request ids.
+#[derive(Clone)]
+pub struct RawClient {
+    shared: Arc<Shared>,
+    timeout: Duration,
+}
+
+struct Shared {
+    config: Arc<ClientConfig>,
+    router: Arc<Router>,
+    request_ids: Option<RequestIds>,
+    /// The deadline header for an attempt that may use the full attempt timeout, which is the usual case.
+    attempt_deadline: HeaderValue,
+}
+
+impl RawClient {
+    pub(crate) async fn connect(config: ClientConfig) -> Result<RawClient, ClientError> {
+        let config = Arc::new(config);
+        let router = Arc::new(Router::new(Arc::clone(&config))?);
+        router.connect().await?;
+        let timeout = config.timeout;
+        let shared = Shared {
+            request_ids: config.request_ids.then(|| RequestIds::new(config.clock.clone())),
+            attempt_deadline: deadline_header(config.attempt_timeout),
+            router,
+            config,
+        };
+        Ok(RawClient { shared: Arc::new(shared), timeout })
+    }
+
+    pub(crate) fn with_timeout(&self, timeout: Duration) -> RawClient {
+        RawClient { shared: Arc::clone(&self.shared), timeout }
+    }
+
+    pub(crate) fn authorization(&self) -> &Authorization {
+        &self.shared.config.authorization
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Returns the cluster's number of data shards, or 0 until it is known.
+    pub fn shard_count(&self) -> u32 {
+        self.shared.router.shard_count()
+    }
+
+    /// Returns the shards' slots, as far as this client knows them. Keys without a common hash tag may be separated at any time.
+    pub fn shard_map(&self) -> Option<ShardMap> {
+        self.shared.router.shard_map()
+    }
+
+    /// Returns the gRPC address of the node that leads the key's shard, as far as this client knows.
+    pub fn leader_address(&self, key: &[u8]) -> Option<String> {
+        self.shared.router.leader_address(key)
+    }
+
+    /// Returns the gRPC addresses of all nodes and endpoints that this client knows.
+    pub fn addresses(&self) -> Vec<String> {
+        self.shared.router.addresses()
+    }
+
+    /// Fetches the shard map now.
+    pub async fn refresh(&self) -> Result<(), ClientError> {
+        self.shared.router.refresh().await
+    }
+
+    pub(crate) fn router(&self) -> &Arc<Router> {
+        &self.shared.router
+    }
+
+    /// Returns the initial state of a request's attempts. The request's timeout starts now.
+    pub(crate) fn retry(&self, mutates: bool, resendable: bool) -> Retry {
+        let config = &self.shared.config;
+        Retry {
+            mutates,
+            resendable,
+            deadline: Instant::now() + self.timeout,
+            backoff: Backoff::new(config.backoff_min, config.backoff_max),
+            outcome_unknown: false,
+            id_renewed: false,
+            refusal: None,
+        }
+    }
+
+    /// Returns the pairs of all shards in key order. If a node is lost, the scan continues after the last pair read. The client's timeout
+    /// applies to each page, not to the whole scan.
+    pub fn scan(&self, request: ScanRequest) -> Pairs {
+        Pairs::new(self.clone(), request)
+    }
+
+    /// Sends a request, repeatedly if necessary, until it is answered, cannot be retried, or runs out of time. A write that has no request
+    /// id gets one, unless [`ClientConfig::request_ids`] is off.
+    pub async fn send<R: UnaryRequest>(&self, mut request: R) -> Result<R::Response, ClientError> {
+        let (mutates, resendable, mut ticket) = match request.request_id() {
+            None => (false, true, None),
+            Some(Some(_)) => (true, true, None),
+            Some(field) => match &self.shared.request_ids {
+                None => (true, false, None),
+                Some(ids) => {
+                    let (request_id, ticket) = ids.begin();
+                    *field = Some(request_id);
+                    (true, true, Some(ticket))
+                }
+            },
+        };
+        let router = &self.shared.router;
+        let mut retry = self.retry(mutates, resendable);
+        let mut node = router.choose(request.route(), None);
+        loop {
+            let (limit, deadline) = self.attempt_limit(&retry, R::IS_SLOW);
+            match attempt(&node, &request, limit, deadline).await {
+                Ok(answer) => {
+                    if let Some(leader) = answer.metadata().get(LEADER_METADATA)
+                        && let Ok(leader) = leader.to_str()
+                    {
+                        router.learn_leader(request.route(), leader);
+                    }
+                    return Ok(answer.into_inner());
+                }
+                Err(cause) => {
+                    let clock_ms = self.correct_clock(&cause);
+                    if !clock_ms.is_some_and(|now_ms| self.renew_id(&mut retry, &mut request, &mut ticket, now_ms)) {
+                        node = self.recover(&mut retry, request.route(), &node, cause).await?;
+                    }
+                }
+            }
+        }
+    }
+
+    /// If a shard refused the time in a request id, corrects the time for all later ids. Returns the shard's time.
+    fn correct_clock(&self, cause: &AttemptError) -> Option<u64> {
+        let (ids, clock_ms) = (self.shared.request_ids.as_ref()?, cause.refused_by_clock_ms()?);
+        tracing::debug!(clock_ms, "a shard refused the time in a request id; correcting the time");
+        ids.set_clock(clock_ms);
+        Some(clock_ms)
+    }
+
+    /// Gives the request a new id, if this client created the old one. Does this at most once, and only if no attempt can have taken
+    /// effect. Returns whether the request should be sent again.
+    fn renew_id<R: UnaryRequest>(
+        &self,
+        retry: &mut Retry,
+        request: &mut R,
+        ticket: &mut Option<Ticket>,
+        clock_ms: u64,
+    ) -> bool {
+        let (Some(ids), Some(ticket)) = (&self.shared.request_ids, ticket) else { return false };
+        if retry.outcome_unknown || retry.id_renewed || Instant::now() >= retry.deadline {
+            return false;
+        }
+        let Some(field) = request.request_id() else { return false };
+        // Use the shard's own time. The clocks of two shards may differ, and another request may just have set the time to the other clock.
+        let (request_id, next_ticket) = ids.begin_at(clock_ms);
+        (*field, *ticket) = (Some(request_id), next_ticket);
+        retry.id_renewed = true;
+        true
+    }
+
+    /// Returns the time limit for an attempt. If a later attempt is possible, the limit leaves time for it, unless the request is slow.
+    fn attempt_limit(&self, retry: &Retry, is_slow: bool) -> (Duration, HeaderValue) {
+        let remaining = retry.deadline.saturating_duration_since(Instant::now());
+        let attempt = self.shared.config.attempt_timeout;
+        if retry.resendable && !is_slow && attempt <= remaining {
+            return (attempt, self.shared.attempt_deadline.clone());
+        }
+        (remaining, deadline_header(remaining))
+    }
+
+    /// Handles a failed attempt: pauses if necessary and returns the node for the next attempt, or returns the final error.
+    pub(crate) async fn recover(
+        &self,
+        retry: &mut Retry,
+        route: Route<'_>,
+        node: &Arc<Node>,
+        cause: AttemptError,
+    ) -> Result<Arc<Node>, ClientError> {
+        let router = &self.shared.router;
+        retry.outcome_unknown |= retry.mutates && cause.outcome_unknown();
+        match cause.leader() {
+            Some(leader) => router.learn_leader(route, leader),
+            None if cause.suggests_stale_map() => router.refresh_soon(),
+            None => {}
+        }
+        let decision = decide(&cause, retry.resendable);
+        let pause = retry.backoff.pause(&cause);
+        if decision == Decision::GiveUp || Instant::now() + pause + ATTEMPT_MIN >= retry.deadline {
+            // The last attempt gets what is left of the time, which may be a few milliseconds. That it ran out says less than the refusal.
+            let refusal = retry.refusal.take().filter(|_| cause.is_timeout() && !retry.outcome_unknown);
+            return Err(refusal.unwrap_or(cause).into_error(node.address(), retry.outcome_unknown));
+        }
+        let is_refusal = matches!(cause, AttemptError::Failed(_)) && cause.leader().is_none();
+        let is_nearly_over = retry.deadline < Instant::now() + pause + self.shared.config.attempt_timeout;
+        if !cause.is_timeout() {
+            retry.refusal = (is_refusal && is_nearly_over).then(|| cause.clone());
+        }
+        tracing::debug!(node = node.address(), ?cause, ?pause, "sending the request again");
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
+        Ok(match decision {
+            Decision::Elsewhere => router.choose(route, Some(node)),
+            Decision::Again | Decision::GiveUp => router.choose(route, None),
+        })
+    }
+}
+
+/// The state of one request's attempts.
+pub(crate) struct Retry {
+    mutates: bool,
+    /// Whether the request can safely be sent twice. True for reads, and for writes with a request id.
+    resendable: bool,
+    pub(crate) deadline: Instant,
+    backoff: Backoff,
+    /// Whether some attempt may have taken effect. That remains possible even if a later attempt fails.
+    outcome_unknown: bool,
+    /// Whether the request already got a new id, because a shard refused the time in its first one.
+    id_renewed: bool,
+    /// The cluster's latest reason for a refusal, if less than the usual time for an attempt was left after it.
+    refusal: Option<AttemptError>,
+}

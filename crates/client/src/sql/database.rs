@@ -1,0 +1,109 @@
+//! The requests to one database.
+
+use cirrus_proto::v1::{SqlDatabase, SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlStatement};
+
+use super::row::Row;
+use super::statement::{Statement, StatementResult};
+use super::value::Value;
+use crate::entry::owned;
+use crate::{Client, Params, Result};
+
+/// One of a user's databases. This is only a name and a client, so it is cheap to create and to clone.
+#[derive(Clone, Debug)]
+pub struct Database {
+    client: Client,
+    name: SqlDatabase,
+}
+
+impl Client {
+    /// Names a database of a user. The first write creates it, with the schema of its `dbname` if there is one.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// let notes = client.database("ada", "notes");
+    /// notes.execute("CREATE TABLE notes (text)", ()).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn database(&self, user: impl AsRef<[u8]>, dbname: impl Into<String>) -> Database {
+        Database { client: self.clone(), name: SqlDatabase { dbfile: 0, user: owned(user), dbname: dbname.into() } }
+    }
+}
+
+impl Database {
+    /// Names the database with the same user and dbname in another of SPHiveDB's dbfiles. The default is 0.
+    #[must_use]
+    pub fn in_dbfile(mut self, dbfile: u32) -> Database {
+        self.name.dbfile = dbfile;
+        self
+    }
+
+    /// Runs a statement that may write.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// let notes = client.database("ada", "notes");
+    /// notes.execute("CREATE TABLE notes (text, stars)", ()).await?;
+    /// let inserted = notes.execute("INSERT INTO notes VALUES (?, ?)", ("Buy paper", 3)).await?;
+    /// assert_eq!((inserted.affected_rows, inserted.last_insert_rowid), (1, 1));
+    /// # Ok(()) }
+    /// ```
+    pub async fn execute(&self, sql: &str, params: impl Params<Value>) -> Result<StatementResult> {
+        let request = self.execute_request(vec![Statement::new(sql, params).into_message()]);
+        StatementResult::only(self.client.raw().send(request).await?.results)
+    }
+
+    /// Runs statements as one transaction, and returns a result for each. If one fails, none has any effect.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// use cirrus_client::sql::Statement;
+    ///
+    /// let create = Statement::new("CREATE TABLE notes (text)", ());
+    /// let insert = Statement::new("INSERT INTO notes VALUES (:text)", ()).bind(":text", "Buy paper");
+    /// let results = client.database("ada", "notes").transaction([create, insert]).await?;
+    /// assert_eq!(results[1].affected_rows, 1);
+    /// # Ok(()) }
+    /// ```
+    pub async fn transaction(&self, statements: impl IntoIterator<Item = Statement>) -> Result<Vec<StatementResult>> {
+        let request = self.execute_request(statements.into_iter().map(Statement::into_message).collect());
+        Ok(self.client.raw().send(request).await?.results.into_iter().map(StatementResult::from_message).collect())
+    }
+
+    /// Runs a statement that only reads, with the client's consistency, and returns its rows. They must fit into one answer;
+    /// [`RawClient::stream_sql`](crate::raw::RawClient::stream_sql) has no such limit.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// let notes = client.database("ada", "notes");
+    /// notes.execute("CREATE TABLE notes AS SELECT 'Buy paper' AS text, 3 AS stars", ()).await?;
+    /// let rows = notes.query("SELECT text FROM notes WHERE stars >= ?", [2]).await?;
+    /// assert_eq!(rows[0].get::<String>("text")?, "Buy paper");
+    /// # Ok(()) }
+    /// ```
+    pub async fn query(&self, sql: &str, params: impl Params<Value>) -> Result<Vec<Row>> {
+        let request = SqlQueryRequest {
+            database: Some(self.name.clone()),
+            statements: vec![Statement::new(sql, params).into_message()],
+            consistency: self.client.consistency().to_field(),
+        };
+        Ok(StatementResult::only(self.client.raw().send(request).await?.results)?.rows)
+    }
+
+    /// Removes the database.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// let notes = client.database("ada", "notes");
+    /// notes.execute("CREATE TABLE notes (text)", ()).await?;
+    /// notes.remove().await?;
+    /// assert!(notes.query("SELECT * FROM notes", ()).await.is_err());
+    /// # Ok(()) }
+    /// ```
+    pub async fn remove(&self) -> Result<()> {
+        self.client.raw().send(SqlRemoveRequest { database: Some(self.name.clone()), request_id: None }).await.map(drop)
+    }
+
+    pub(crate) fn execute_request(&self, statements: Vec<SqlStatement>) -> SqlExecuteRequest {
+        SqlExecuteRequest { database: Some(self.name.clone()), statements, request_id: None }
+    }
+}

@@ -1,0 +1,11 @@
+//! SQL: each user has small SQLite databases, which [`Client::database`](crate::Client::database) names.
+
+mod database;
+mod row;
+mod statement;
+mod value;
+
+pub use database::Database;
+pub use row::{FromValue, Row};
+pub use statement::{Statement, StatementResult};
+pub use value::Value;

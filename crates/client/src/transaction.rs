@@ -1,0 +1,184 @@
+//! Comparisons, and the operations that depend on them, as one atomic step.
+
+use std::time::Duration;
+
+use cirrus_proto::v1::compare::{Operator, Target};
+use cirrus_proto::v1::transact_operation::Operation as Kind;
+use cirrus_proto::v1::{
+    self, DeleteRequest, GetRequest, IncrementRequest, TransactOperation, TransactRequest, transact_result,
+};
+
+use crate::entry::owned;
+use crate::raw::RawClient;
+use crate::{ClientError, Entry, PutOptions, Result};
+
+/// What [`Client::transact`](crate::Client::transact) runs.
+#[derive(Clone, Debug, Default)]
+#[must_use = "a transaction does nothing until it is passed to `Client::transact`"]
+pub struct Transaction {
+    comparisons: Vec<Compare>,
+    then: Vec<Operation>,
+    otherwise: Vec<Operation>,
+}
+
+/// Which operations of a [`Transaction`] ran, with a result for each.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "the comparisons may have failed"]
+pub enum TransactionOutcome {
+    /// All comparisons held, and the operations of [`Transaction::then`] ran.
+    Succeeded(Vec<OperationResult>),
+    /// A comparison did not hold, and the operations of [`Transaction::otherwise`] ran.
+    Failed(Vec<OperationResult>),
+}
+
+impl Transaction {
+    /// Returns a transaction without comparisons and operations.
+    pub fn new() -> Self {
+        Transaction::default()
+    }
+
+    /// Adds a comparison.
+    pub fn when(mut self, comparison: Compare) -> Self {
+        self.comparisons.push(comparison);
+        self
+    }
+
+    /// Adds an operation that runs if all comparisons hold.
+    pub fn then(mut self, operation: Operation) -> Self {
+        self.then.push(operation);
+        self
+    }
+
+    /// Adds an operation that runs if a comparison does not hold.
+    pub fn otherwise(mut self, operation: Operation) -> Self {
+        self.otherwise.push(operation);
+        self
+    }
+
+    pub(crate) async fn send(self, client: &RawClient) -> Result<TransactionOutcome> {
+        let messages = |operations: &[Operation]| -> Vec<_> {
+            operations.iter().map(|operation| TransactOperation { operation: Some(operation.0.clone()) }).collect()
+        };
+        let request = TransactRequest {
+            compare: self.comparisons.into_iter().map(|comparison| comparison.0).collect(),
+            success: messages(&self.then),
+            failure: messages(&self.otherwise),
+            request_id: None,
+        };
+        let answer = client.send(request).await?;
+        let ran = if answer.succeeded { self.then } else { self.otherwise };
+        let mut results = answer.results.into_iter();
+        let results = ran.into_iter().map(|operation| operation.result(results.next().and_then(|next| next.result)));
+        let results = results.collect::<Result<_>>()?;
+        Ok(if answer.succeeded { TransactionOutcome::Succeeded(results) } else { TransactionOutcome::Failed(results) })
+    }
+}
+
+/// A comparison of a [`Transaction`]. Values are compared byte by byte. For a key without a value, only `value_differs` holds among them.
+#[derive(Clone, Debug)]
+pub struct Compare(v1::Compare);
+
+impl Compare {
+    /// The key has no value.
+    pub fn absent(key: impl AsRef<[u8]>) -> Self {
+        Compare::version_equals(key, 0)
+    }
+
+    /// The key has a value.
+    pub fn present(key: impl AsRef<[u8]>) -> Self {
+        Compare::new(key, Operator::NotEqual, Target::Version(0))
+    }
+
+    /// The key's value has this version. 0 means that it has no value.
+    pub fn version_equals(key: impl AsRef<[u8]>, version: u64) -> Self {
+        Compare::new(key, Operator::Equal, Target::Version(version))
+    }
+
+    /// The key has this value.
+    pub fn value_equals(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        Compare::new(key, Operator::Equal, Target::Value(owned(value)))
+    }
+
+    /// The key has another value, or none.
+    pub fn value_differs(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        Compare::new(key, Operator::NotEqual, Target::Value(owned(value)))
+    }
+
+    /// The key's value sorts before this one.
+    pub fn value_less(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        Compare::new(key, Operator::Less, Target::Value(owned(value)))
+    }
+
+    /// The key's value sorts after this one.
+    pub fn value_greater(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        Compare::new(key, Operator::Greater, Target::Value(owned(value)))
+    }
+
+    fn new(key: impl AsRef<[u8]>, operator: Operator, target: Target) -> Self {
+        Compare(v1::Compare { key: owned(key), operator: operator.into(), target: Some(target) })
+    }
+}
+
+/// An operation of a [`Transaction`]. It has no condition of its own: the transaction's comparisons decide.
+#[derive(Clone, Debug)]
+pub struct Operation(Kind);
+
+/// The result of an [`Operation`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OperationResult {
+    /// A key was read. `None` if it has no value.
+    Get(Option<Entry>),
+    /// A value was stored.
+    Put {
+        /// Its version.
+        version: u64,
+    },
+    /// A key has no value any more.
+    Delete {
+        /// Whether it had one.
+        existed: bool,
+    },
+    /// A number was changed.
+    Increment {
+        /// The sum.
+        value: i64,
+    },
+}
+
+impl Operation {
+    /// Reads a key, with the changes of the earlier operations.
+    pub fn get(key: impl AsRef<[u8]>) -> Self {
+        Operation(Kind::Get(GetRequest { key: owned(key), ..Default::default() }))
+    }
+
+    /// Stores a value that does not expire.
+    pub fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        Operation(Kind::Put(PutOptions::new().request(owned(key), owned(value))))
+    }
+
+    /// Stores a value that expires after `ttl`.
+    pub fn put_with_ttl(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
+        Operation(Kind::Put(PutOptions::new().ttl(ttl).request(owned(key), owned(value))))
+    }
+
+    /// Removes a key.
+    pub fn delete(key: impl AsRef<[u8]>) -> Self {
+        Operation(Kind::Delete(DeleteRequest { key: owned(key), ..Default::default() }))
+    }
+
+    /// Adds to a key's number.
+    pub fn increment(key: impl AsRef<[u8]>, delta: i64) -> Self {
+        Operation(Kind::Increment(IncrementRequest { key: owned(key), delta, ..Default::default() }))
+    }
+
+    fn result(self, answer: Option<transact_result::Result>) -> Result<OperationResult> {
+        use transact_result::Result as Answer;
+        Ok(match (self.0, answer) {
+            (Kind::Get(get), Some(Answer::Get(found))) => OperationResult::Get(Entry::from_answer(get.key, found)),
+            (Kind::Put(_), Some(Answer::Put(put))) => OperationResult::Put { version: put.version },
+            (Kind::Delete(_), Some(Answer::Delete(delete))) => OperationResult::Delete { existed: delete.deleted },
+            (Kind::Increment(_), Some(Answer::Increment(sum))) => OperationResult::Increment { value: sum.value },
+            _ => return Err(ClientError::malformed_answer("lacks the result of an operation")),
+        })
+    }
+}

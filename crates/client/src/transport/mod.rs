@@ -1,0 +1,11 @@
+//! How a request reaches a node: the choice of the node, the connections, request ids, and what follows a failed attempt.
+
+pub(crate) mod attempt;
+mod cluster_time;
+pub(crate) mod connection;
+pub(crate) mod node;
+pub(crate) mod policy;
+pub(crate) mod request;
+pub(crate) mod request_ids;
+pub(crate) mod router;
+mod shard_map;
