@@ -25,6 +25,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "cirrus/v1/security.proto",
         "cirrus/internal/v1/security.proto",
         "cirrus/internal/v1/archive.proto",
+        "cirrus/internal/v1/recovery.proto",
         "cirrus/internal/v1/replication.proto",
         "cirrus/internal/v1/node.proto",
         "cirrus/internal/v1/log.proto",

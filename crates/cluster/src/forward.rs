@@ -7,7 +7,8 @@ use cirrus_machine::Connector;
 use cirrus_proto::internal::v1::node_client::NodeClient;
 use cirrus_proto::internal::v1::{
     DescribeReplicaRequest, DescribeReplicaResponse, ExecuteRequest, ExecuteResponse, FollowLocalLogsResponse,
-    GreetRequest, GreetResponse, HashReplicaRequest, HashReplicaResponse, JoinRequest, JoinResponse,
+    GreetRequest, GreetResponse, HashReplicaRequest, HashReplicaResponse, JoinRequest, JoinResponse, execute_request,
+    execute_response,
 };
 use cirrus_proto::v1::cluster_client::ClusterClient;
 use cirrus_proto::v1::{FollowLogsRequest, StatusRequest, StatusResponse, StatusScope};
@@ -68,6 +69,26 @@ impl Forwarder {
     ) -> Result<ExecuteResponse, Failure> {
         let mut client = self.client(to);
         by_deadline(to, request(message), deadline, |request| client.execute(request)).await
+    }
+
+    /// Sends a request that may be repeated, and returns the answer.
+    ///
+    /// # Errors
+    /// That node's failure; NO_LEADER if it does not answer.
+    pub(crate) async fn ask(
+        &self,
+        to: &Recipient,
+        shard_id: u32,
+        kind: execute_request::Kind,
+        deadline: Instant,
+    ) -> Result<Option<execute_response::Kind>, Failure> {
+        match self.execute(to, ExecuteRequest { shard_id, kind: Some(kind) }, deadline).await {
+            Ok(response) => Ok(response.kind),
+            Err(failure) if failure.reason == Reason::OutcomeUnknown => {
+                Err(Failure { reason: Reason::NoLeader, ..failure })
+            }
+            Err(failure) => Err(failure),
+        }
     }
 
     /// Streams the log lines of a node's procedure calls.

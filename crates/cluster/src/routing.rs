@@ -266,6 +266,25 @@ impl ClusterNode {
         }
     }
 
+    /// Calls `ask` with a shard's leader, which may be this node. Waits for one during an election, and asks again if it was the wrong one.
+    pub(crate) async fn with_leader<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        shard_id: u32,
+        deadline: Instant,
+        ask: impl Fn(Recipient) -> F,
+    ) -> Result<T, Failure> {
+        loop {
+            let leader = match self.route(shard_id, deadline, true, Shard::leads).await? {
+                Route::Here(_) => self.replication.node().into(),
+                Route::Leader(leader) => leader,
+            };
+            match ask(leader).await {
+                Ok(answer) => return Ok(answer),
+                Err(failure) => self.pause_before_retry(shard_id, failure, deadline, true).await?,
+            }
+        }
+    }
+
     /// Wraps a caller's public request for another node of this cluster, marked so that it is not forwarded again.
     pub fn forwarded<T>(&self, caller: &Caller, message: T) -> tonic::Request<T> {
         let mut request = crate::forward::request(message);

@@ -50,7 +50,7 @@ impl ClusterNode {
         let found = shard_of_command(command, &membership.shard_map.read());
         found.or_else(|failure| {
             // The request may have run before a split or a restore separated its keys. The shard of its first key then still has the reply.
-            let is_restored = self.layout().backups.as_ref().is_some_and(|backups| backups.origin.is_some());
+            let is_restored = self.layout().origin().is_some();
             let origin = |slots: SlotRange| routing::shard_of_slot(slots.first as u16, membership.first_shard_count);
             let mut slots = slots_of_command(command);
             let first = slots.next().filter(|first| {

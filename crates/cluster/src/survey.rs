@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_proto::v1::{NodeStatus, ShardStatus, StatusResponse};
+use cirrus_proto::{Failure, Reason};
 use cirrus_replication::DiskHealth;
 use futures::future::join_all;
 
@@ -80,8 +81,13 @@ impl Survey {
         newest.filter(|shard| shard.role == "leader")
     }
 
+    /// Whether a change of the catalog that was based on this survey, and has failed, may work after another one.
+    pub(crate) fn may_pass(&self, failure: &Failure) -> bool {
+        failure.reason == Reason::NotReady || failure.reason == Reason::ChangeRefused && !self.is_complete()
+    }
+
     /// Whether every reachable node has answered, and every shard has a leader. If not, another survey may soon show more.
-    pub(crate) fn is_complete(&self) -> bool {
+    fn is_complete(&self) -> bool {
         let has_answered = |node_id| self.answer_of(node_id).is_some_and(|answer| answer.node(node_id).is_some());
         self.own.nodes.iter().all(|node| !node.reachable || has_answered(node.node_id))
             && self.own.shards.iter().all(|shard| self.led(shard.shard_id).is_some())

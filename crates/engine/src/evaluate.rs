@@ -55,6 +55,7 @@ fn run(command: &Command, tx: &mut Transaction<'_>) -> Result<reply::Kind, Failu
             | Kind::RegisterNode(_)
             | Kind::CreateCluster(_)
             | Kind::ChangeLayout(_)
+            | Kind::ChangeBackups(_)
             | Kind::ReplaceRecord(_)
             | Kind::RemoveErased(_)
             | Kind::SweepLeftovers(_)

@@ -40,6 +40,7 @@ pub fn keys(command: &Command) -> impl Iterator<Item = &Bytes> {
             | Kind::RegisterNode(_)
             | Kind::CreateCluster(_)
             | Kind::ChangeLayout(_)
+            | Kind::ChangeBackups(_)
             | Kind::RequireCatalog(_)
             | Kind::SplitShard(_)
             | Kind::SweepLeftovers(_)

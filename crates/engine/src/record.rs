@@ -64,6 +64,7 @@ pub fn cause(command: &Command) -> Cause {
         Kind::RegisterNode(_)
         | Kind::CreateCluster(_)
         | Kind::ChangeLayout(_)
+        | Kind::ChangeBackups(_)
         | Kind::ReplaceRecord(_)
         | Kind::RequireCatalog(_)
         | Kind::SplitShard(_)

@@ -112,6 +112,7 @@ pub fn validate(command: &Command, limits: &Limits) -> Result<(), Failure> {
             | Kind::RegisterNode(_)
             | Kind::CreateCluster(_)
             | Kind::ChangeLayout(_)
+            | Kind::ChangeBackups(_)
             | Kind::ReplaceRecord(_)
             | Kind::RemoveErased(_)
             | Kind::RequireCatalog(_),

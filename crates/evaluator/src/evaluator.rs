@@ -88,6 +88,7 @@ impl ShardEvaluator {
             Kind::CreateCluster(request) => catalog::create_cluster(request, transaction)?,
             Kind::RegisterNode(request) => catalog::register_node(request, transaction)?,
             Kind::ChangeLayout(request) => catalog::change_layout(request, transaction)?,
+            Kind::ChangeBackups(request) => catalog::change_backups(request, transaction)?,
             Kind::ReplaceRecord(request) => catalog::replace_record(request, transaction)?,
             Kind::UploadLibrary(request) => library_changes::upload(request, transaction)?,
             Kind::DeleteLibrary(request) => library_changes::delete(request, transaction)?,

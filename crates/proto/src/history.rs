@@ -1,6 +1,6 @@
 //! The rules that all readers of a shard's history share: which commands an entry holds, where a split leads, and what a moment includes.
 
-use crate::internal::v1::{ArchiveEnd, ArchiveGap, BackupTarget, ShardEnd, StoredLayout};
+use crate::internal::v1::{ArchiveEnd, ArchiveGap, BackupTarget, ShardEnd};
 use crate::internal::v1::{CommandRecord, Effect, LogCursor, LogSegment, LoggedProposal, StoredBackups, StoredFence};
 use crate::v1::{ChangeAddress, Moment, SlotRange};
 use crate::{Failure, Reason};
@@ -153,40 +153,10 @@ impl Moment {
     }
 }
 
-impl StoredLayout {
-    /// Returns the URLs to which the cluster writes.
-    pub fn backup_targets(&self) -> &[BackupTarget] {
-        self.backups.as_ref().map_or(&[], |backups| &backups.targets)
-    }
-
+impl StoredBackups {
     /// Returns the URL to which the cluster writes continuously.
     pub fn archive(&self) -> Option<&BackupTarget> {
-        self.backup_targets().iter().find(|target| target.is_archive)
-    }
-
-    /// Returns the token of the running restore; 0 if there is none.
-    pub fn restore_token(&self) -> u64 {
-        self.backups.as_ref().map_or(0, |backups| backups.restore_token)
-    }
-
-    /// Returns how often the cluster was recovered from a minority.
-    pub fn recoveries(&self) -> u64 {
-        self.backups.as_ref().map_or(0, |backups| backups.recoveries)
-    }
-
-    /// Whether a recovery has begun, and is not complete.
-    pub fn is_recovering(&self) -> bool {
-        self.backups.as_ref().is_some_and(|backups| backups.running_recovery.is_some())
-    }
-
-    /// Returns the number above which versions of schemas and ids of schedules go on.
-    pub fn number_floor(&self) -> u64 {
-        self.backups.as_ref().map_or(0, |backups| backups.number_floor)
-    }
-
-    /// Returns the part of the layout that concerns backups, to change it.
-    pub fn backups_mut(&mut self) -> &mut StoredBackups {
-        self.backups.get_or_insert_default()
+        self.targets.iter().find(|target| target.is_archive)
     }
 }
 

@@ -11,6 +11,7 @@
 //!
 //! Next stop on a request's path: `cirrus-client` sends it, `cirrus-server` receives it.
 
+mod branch;
 mod caller;
 pub mod change_json;
 pub mod cipher;
@@ -40,7 +41,7 @@ pub use failure::Failure;
 pub use hex::{from_hex, hex};
 pub use reason::{Advice, PROCEDURE_CODES, Reason, code_name};
 pub use request_shape::{check_link_message, expect_operations};
-pub use shard_map::{SHARDS_MAX, ShardMap};
+pub use shard_map::{CATALOG_SHARD, SHARDS_MAX, ShardMap};
 pub use time::{time, time_with_ms};
 pub use unsent::was_never_sent;
 

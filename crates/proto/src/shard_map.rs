@@ -10,6 +10,8 @@ use crate::v1::{SlotRange, Split};
 
 /// Maximum number of data shards. More shards would need too many threads and files on a node.
 pub const SHARDS_MAX: u32 = 1024;
+/// The shard that holds the catalog. Data shards are numbered from 1.
+pub const CATALOG_SHARD: u32 = 0;
 
 /// The slots of all data shards. Every slot belongs to exactly one of them.
 #[derive(Clone, Debug, PartialEq, Eq)]

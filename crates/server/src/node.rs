@@ -73,6 +73,13 @@ impl NodeService {
                 // Boxed, since the future of every forwarded request would otherwise be as large as this one.
                 (execute_response::Kind::History(Box::pin(node.answer_history(shard_id, request, deadline)).await?), 0)
             }
+            Some(execute_request::Kind::Recovery(request)) => (
+                execute_response::Kind::Recovery(Box::pin(node.answer_recovery(shard_id, request, deadline)).await?),
+                0,
+            ),
+            Some(execute_request::Kind::Archiving(request)) => {
+                (execute_response::Kind::Archiving(node.describe_archiving(request)), 0)
+            }
             Some(execute_request::Kind::Security(request)) => {
                 (execute_response::Kind::Security(Box::pin(node.answer_security(request, deadline)).await?), 0)
             }

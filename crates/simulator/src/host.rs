@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use cirrus_cluster::{ClusterKeys, ClusterNode, NodeConfig};
 use cirrus_machine::Machine;
+use cirrus_proto::CATALOG_SHARD;
 use cirrus_server::{ServerConfig, SimulatedNode};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -32,7 +33,6 @@ pub(crate) const CLIENTS: usize = 0;
 pub(crate) const STEP: Duration = Duration::from_millis(2);
 pub(crate) const DATA_DIR: &str = "/data";
 pub(crate) const KEY_RING: &str = "/data/KEYRING";
-const CATALOG_SHARD: u32 = 0;
 
 /// A running process.
 pub(crate) struct Process {

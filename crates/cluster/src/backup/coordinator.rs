@@ -6,10 +6,13 @@ use std::time::Duration;
 
 use cirrus_archive::end_of;
 use cirrus_evaluator::catalog::CATALOG_SHARD;
-use cirrus_proto::internal::v1::history_request::Kind;
-use cirrus_proto::internal::v1::{BackupTarget, Manifest, RunningBackup, ShardArchiving, ShardBackup};
+use cirrus_proto::internal::v1::{
+    ArchivingRequest, BackupTarget, Manifest, RunningBackup, ShardArchiving, ShardBackup, execute_request,
+    execute_response,
+};
 use cirrus_proto::settings::ARCHIVE_INTERVAL_MS;
 use cirrus_proto::{Failure, Reason, ShardMap};
+use cirrus_replication::Node;
 use tokio::time::Instant;
 
 use super::coverage::Coverage;
@@ -38,10 +41,20 @@ impl ClusterNode {
     /// Asks all nodes. Leaves out those that do not answer.
     pub(super) async fn archiving_reports(&self, archive_id: u64, is_completing: bool) -> Reports {
         let (mut all, deadline) = (Reports::default(), Instant::now() + REPORT_BOUND);
-        for (node_id, answer) in self.ask_all(Kind::DescribeArchiving(is_completing), deadline).await {
-            for report in
-                answer.into_iter().flat_map(|answer| answer.archiving).filter(|report| report.archive_id == archive_id)
-            {
+        let request = ArchivingRequest { is_completing };
+        let ask = |node: Node| async move {
+            if node.node_id == self.config.node_id {
+                return Some((node.node_id, self.describe_archiving(request)));
+            }
+            let kind = execute_request::Kind::Archiving(request);
+            match self.forwarder.ask(&(&node).into(), CATALOG_SHARD, kind, deadline).await {
+                Ok(Some(execute_response::Kind::Archiving(answer))) => Some((node.node_id, answer)),
+                _ => None,
+            }
+        };
+        let answers = futures::future::join_all(self.members().into_values().map(ask).collect::<Vec<_>>()).await;
+        for (node_id, answer) in answers.into_iter().flatten() {
+            for report in answer.reports.into_iter().filter(|report| report.archive_id == archive_id) {
                 all.problems.extend(report.problems.iter().map(|problem| format!("node {node_id}: {problem}")));
                 // If a deposed leader still reports, either of the two may be the one that has noticed a loss.
                 let until = Some(report.restorable_until_ms).filter(|until_ms| *until_ms > 0);
@@ -142,10 +155,10 @@ impl Coordinator<'_> {
     async fn begin_next(&self, seen: &BackupTarget, running: RunningBackup) -> Result<(), Failure> {
         let (seen, now_ms) = (seen.clone(), self.node.now_ms());
         self.node
-            .change_layout(false, Instant::now() + REQUEST_BOUND, move |draft| {
-                let target = draft.layout.backups_mut().targets.iter_mut().find(|target| **target == seen);
+            .change_backups(Instant::now() + REQUEST_BOUND, move |backups, events| {
+                let target = backups.targets.iter_mut().find(|target| **target == seen);
                 let event = target.map(|target| begin_backup(target, running, now_ms));
-                draft.events.extend(event);
+                events.extend(event);
                 Ok(())
             })
             .await
@@ -179,8 +192,7 @@ impl Coordinator<'_> {
         self.coverage.audit(self.archiver).await?;
         let (summary, at_ms) = (archive.summary(&manifest), manifest.at_ms);
         self.node
-            .change_layout(false, Instant::now() + REQUEST_BOUND, move |draft| {
-                let backups = draft.layout.backups_mut();
+            .change_backups(Instant::now() + REQUEST_BOUND, move |backups, events| {
                 let is_it = |target: &&mut BackupTarget| {
                     (target.archive_id, target.last_number) == (archive_id, number) && target.running.is_some()
                 };
@@ -189,7 +201,7 @@ impl Coordinator<'_> {
                 backups.targets.retain(|target| target.is_archive || target.running.is_some());
                 backups.recent.push(summary.clone());
                 backups.recent.drain(..backups.recent.len().saturating_sub(RECENT_KEPT));
-                draft.events.push(format!("backup {number} to {} is complete", summary.url));
+                events.push(format!("backup {number} to {} is complete", summary.url));
                 Ok(())
             })
             .await?;

@@ -46,7 +46,7 @@ struct Round<'r> {
     node: &'r ClusterNode,
     archiver: &'r Archiver,
     target: &'r BackupTarget,
-    layout_version: u64,
+    backups_version: u64,
     /// Checked once, and only if there is something to write.
     archive: OnceCell<Result<Archive, Failure>>,
 }
@@ -55,9 +55,8 @@ pub(super) async fn run(node: Arc<ClusterNode>, archiver: Arc<Archiver>) {
     let mut states: BTreeMap<u32, Led> = BTreeMap::new();
     loop {
         tokio::time::sleep(TICK).await;
-        let (layout, shards) = (node.layout(), node.led_shards());
-        let Some(target) = layout.backup_targets().iter().find(|target| target.archive_id == archiver.archive_id)
-        else {
+        let (layout, backups, shards) = (node.layout(), node.backups(), node.led_shards());
+        let Some(target) = backups.targets.iter().find(|target| target.archive_id == archiver.archive_id) else {
             continue;
         };
         states.retain(|shard_id, led| shards.get(shard_id).is_some_and(|shard| shard.term() == led.term));
@@ -69,7 +68,7 @@ pub(super) async fn run(node: Arc<ClusterNode>, archiver: Arc<Archiver>) {
             node: &node,
             archiver: &archiver,
             target,
-            layout_version: layout.version,
+            backups_version: backups.version,
             archive: OnceCell::new(),
         };
         let (awaited, now) = (std::mem::take(&mut *archiver.awaited.lock()), Instant::now());
@@ -186,15 +185,15 @@ impl Round<'_> {
         bytes: u64,
         until_ms: u64,
     ) -> Result<ArchivedLogProgress, Failure> {
-        let (archive_id, start, layout_version) =
-            (self.target.archive_id, self.node.with_slots(start), self.layout_version);
+        let (archive_id, start, backups_version) =
+            (self.target.archive_id, self.node.with_slots(start), self.backups_version);
         let log = ArchivedLogProgress {
             archive_id,
             end: Some(start),
             unbroken_after: start.index,
             bytes,
             until_ms,
-            layout_version,
+            backups_version,
         };
         note(shard, archive_id, Some(Note::Log(log))).await.map(|()| log)
     }

@@ -1,6 +1,6 @@
 //! Writes backups and the archive ([decision 47](../../../../docs/decisions/0047-a-backup-is-a-base-and-the-log.md)).
 //!
-//! The layout names the URLs. For each of them, every node runs three loops:
+//! The catalog names the URLs. For each of them, every node runs three loops:
 //!
 //! | file | on | does |
 //! | --- | --- | --- |
@@ -8,7 +8,7 @@
 //! | `base` | each shard's leader | while a backup is running, copies the shard's state, unless an earlier copy will do |
 //! | `coordinator` | the catalog's leader | begins backups that are due, and completes them at one moment (`cut`); records what can be restored (`coverage`) |
 //!
-//! Progress is stored in the shards (`cirrus_engine::archiving`) and in the layout, so any later leader goes on where the last one stopped.
+//! Progress is stored in the shards (`cirrus_engine::archiving`) and in the catalog, so any later leader goes on where the last one stopped.
 
 mod base;
 mod coordinator;
@@ -27,7 +27,8 @@ use cirrus_machine::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::note_archive::Note;
 use cirrus_proto::internal::v1::{
-    ArchivedLogProgress, ArchivingReport, BackupTarget, Base, Command, NoteArchive, ShardArchiving,
+    ArchivedLogProgress, ArchivingAnswer, ArchivingReport, ArchivingRequest, BackupTarget, Base, Command, NoteArchive,
+    ShardArchiving,
 };
 use cirrus_proto::{Advice, Failure, Reason, time_with_ms};
 use cirrus_replication::{Shard, StateView};
@@ -38,7 +39,6 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::coverage::Restorable;
-pub(crate) use self::requests::TARGETS_MAX;
 use crate::history::replicas::REQUEST_BOUND;
 use crate::node::ClusterNode;
 
@@ -135,16 +135,17 @@ impl ClusterNode {
         self.archivers.lock().entry((target.archive_id, target.url.clone())).or_insert_with(|| Arc::new(new())).clone()
     }
 
-    /// Returns an archiver's entry in the current layout.
+    /// Returns an archiver's entry in the current catalog.
     fn target_of(&self, archiver: &Archiver) -> Option<BackupTarget> {
-        self.layout().backup_targets().iter().find(|target| target.archive_id == archiver.archive_id).cloned()
+        self.backups().targets.iter().find(|target| target.archive_id == archiver.archive_id).cloned()
     }
 
     fn led_shards(&self) -> BTreeMap<u32, Arc<Shard>> {
         self.replication.shards().into_iter().filter(|(_, shard)| shard.leads()).collect()
     }
 
-    pub(crate) fn describe_archiving(&self, is_completing: bool) -> Vec<ArchivingReport> {
+    /// Describes the progress of the shards that this node leads.
+    pub fn describe_archiving(&self, ArchivingRequest { is_completing }: ArchivingRequest) -> ArchivingAnswer {
         let (archivers, led) = (self.archivers.lock().clone(), self.led_shards());
         let report = |archiver: Arc<Archiver>| {
             let mut shards = archiver.shards.lock().clone();
@@ -162,7 +163,7 @@ impl ClusterNode {
                 restorable_until_ms,
             }
         };
-        archivers.into_values().map(report).collect()
+        ArchivingAnswer { reports: archivers.into_values().map(report).collect() }
     }
 
     /// Returns what keeps this node from writing backups.
@@ -171,21 +172,21 @@ impl ClusterNode {
     }
 }
 
-/// Starts and stops the loops as the layout changes, until the node stops.
+/// Starts and stops the loops as the catalog changes, until the node stops.
 pub(crate) async fn run(node: Arc<ClusterNode>) {
     describe_metrics();
     let mut running: BTreeMap<(u64, String), JoinSet<()>> = BTreeMap::new();
     let mut forgets_at = Instant::now() + FORGET_INTERVAL;
     loop {
-        let layout = node.layout();
+        let backups = node.backups();
         let key = |target: &BackupTarget| (target.archive_id, target.url.clone());
-        let is_named = |named: &(u64, String)| layout.backup_targets().iter().any(|target| key(target) == *named);
+        let is_named = |named: &(u64, String)| backups.targets.iter().any(|target| key(target) == *named);
         if !running.keys().all(is_named) {
             forgets_at = Instant::now() + RETRY_PAUSE;
         }
         running.retain(|key, _| is_named(key));
         node.archivers.lock().retain(|key, _| is_named(key));
-        for target in layout.backup_targets() {
+        for target in &backups.targets {
             running.entry(key(target)).or_insert_with(|| {
                 let (mut loops, archiver) = (JoinSet::new(), node.archiver(target));
                 loops.spawn(log::run(node.clone(), archiver.clone()));
@@ -194,7 +195,7 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
                 loops
             });
         }
-        record_metrics(&node, layout.archive());
+        record_metrics(&node, backups.archive());
         if Instant::now() >= forgets_at {
             forgets_at = Instant::now() + FORGET_INTERVAL;
             for shard in node.led_shards().into_values() {
@@ -209,13 +210,13 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
 
 /// Lets a shard purge its log again after the cluster has stopped writing to a URL.
 async fn forget_unused(node: &ClusterNode, shard: &Shard) -> Result<(), Failure> {
-    let (state, layout) = (shard.state().clone(), node.layout());
+    let (state, backups) = (shard.state().clone(), node.backups());
     for log in
         threads::spawn_blocking(move || archiving::logs(&StateView(&state))).await.map_err(Failure::internal)??
     {
-        // This node's layout may be older than the one that began the archive.
-        if layout.version > log.layout_version
-            && !layout.backup_targets().iter().any(|target| target.archive_id == log.archive_id)
+        // This node's record may be older than the one that began the archive.
+        if backups.version > log.backups_version
+            && !backups.targets.iter().any(|target| target.archive_id == log.archive_id)
         {
             note(shard, log.archive_id, None).await?;
         }

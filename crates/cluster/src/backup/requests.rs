@@ -1,20 +1,24 @@
 //! Operators' requests to begin, schedule, watch and stop backups.
 
+use std::time::Duration;
+
 use cirrus_archive::normal_url;
-use cirrus_proto::internal::v1::{ArchiveMarker, BackupTarget, RunningBackup, StoredBackups, StoredLayout};
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{ArchiveMarker, BackupTarget, ChangeBackups, Command, RunningBackup, StoredBackups};
 use cirrus_proto::v1::retention::Rule;
 use cirrus_proto::v1::{
     BackupTargetStatus, CreateBackupRequest, CreateBackupResponse, GetBackupStatusRequest, GetBackupStatusResponse,
     ScheduleBackupsRequest, ScheduleBackupsResponse, StopBackupsRequest, StopBackupsResponse,
 };
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
 use tokio::time::Instant;
 
 use crate::node::ClusterNode;
 
-/// The archive, and one URL for a single backup.
-pub(crate) const TARGETS_MAX: usize = 2;
 const EVERY_MS_MIN: u64 = 1000;
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Another attempt to change the record begins only if this much time is left.
+const ATTEMPT_MIN: Duration = Duration::from_secs(1);
 
 fn refused(text: impl Into<String>) -> Failure {
     Failure::new(Reason::ChangeRefused, text)
@@ -29,11 +33,11 @@ pub(super) fn begin_backup(target: &mut BackupTarget, running: RunningBackup, no
 }
 
 /// Returns whether a URL is or becomes the archive. Refuses a second single backup.
-fn is_archive(layout: &StoredLayout, url: &str, once: bool) -> Result<bool, Failure> {
-    if layout.archive().map_or(!once, |archive| archive.url == url) {
+fn is_archive(backups: &StoredBackups, url: &str, once: bool) -> Result<bool, Failure> {
+    if backups.archive().map_or(!once, |archive| archive.url == url) {
         return Ok(true);
     }
-    match layout.backup_targets().iter().find(|target| !target.is_archive && target.url != url) {
+    match backups.targets.iter().find(|target| !target.is_archive && target.url != url) {
         Some(BackupTarget { url, .. }) => {
             Err(refused(format!("a backup to {url} is running: wait, or use `cirrus backup stop {url}`")))
         }
@@ -56,14 +60,14 @@ impl ClusterNode {
         self.catch_up(deadline).await?;
         self.check_has_history()?;
         self.check_open(None)?;
-        is_archive(&self.layout(), &url, once)?;
+        is_archive(&self.backups(), &url, once)?;
         let silent = |_| Failure::new(Reason::ArchiveUnavailable, format!("{url} does not answer"));
         let (archive_id, last_number) =
             tokio::time::timeout_at(deadline, self.claim(&url, full)).await.map_err(silent)??;
         let now_ms = self.now_ms();
-        self.change_layout(false, deadline, move |draft| {
-            let is_archive = is_archive(&draft.layout, &url, once)?;
-            let StoredBackups { targets, recent, .. } = draft.layout.backups_mut();
+        self.change_backups(deadline, move |backups, events| {
+            let is_archive = is_archive(backups, &url, once)?;
+            let StoredBackups { targets, recent, .. } = backups;
             if let Some(other) = targets.iter().find(|target| target.archive_id == archive_id && target.url != url) {
                 return Err(refused(format!(
                     "{url} is a copy of {}, or the same place, and the cluster writes there",
@@ -91,15 +95,44 @@ impl ClusterNode {
             let response =
                 CreateBackupResponse { url: url.clone(), number: target.last_number, was_running, is_archive };
             targets.push(target);
-            draft.events.extend(event);
+            events.extend(event);
             Ok(response)
         })
         .await
     }
 
+    /// Lets `change` edit the current record and add events, and stores the result. Begins again if another change came first.
+    pub(super) async fn change_backups<T>(
+        &self,
+        deadline: Instant,
+        change: impl Fn(&mut StoredBackups, &mut Vec<String>) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        loop {
+            let survey = self.catch_up(deadline).await?;
+            self.check_feature_level(feature_level::LAYOUT)?;
+            let (mut backups, mut events) = (StoredBackups::clone(&self.backups()), Vec::new());
+            // Store even a record that has not changed. Only the catalog's leader can confirm that it is the current one.
+            let failure = match change(&mut backups, &mut events) {
+                Ok(answer) => {
+                    let command = Kind::ChangeBackups(ChangeBackups { backups: Some(backups), events: events.clone() });
+                    let Err(failure) = self.command(CATALOG_SHARD, Command::own(command), deadline, true).await else {
+                        events.iter().for_each(|event| tracing::info!("{event}"));
+                        return Ok(answer);
+                    };
+                    failure
+                }
+                Err(failure) => failure,
+            };
+            if !survey.may_pass(&failure) || Instant::now() + ATTEMPT_MIN >= deadline {
+                return Err(failure);
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
     /// Makes a place this cluster's, unless it is already. Returns the archive's id, and the number of its last backup.
     async fn claim(&self, url: &str, may_be_emptied: bool) -> Result<(u64, u64), Failure> {
-        let (archive, layout) = (self.config.stores.open(url).await?, self.layout());
+        let archive = self.config.stores.open(url).await?;
         let (cluster_id, (history_id, recoveries)) =
             (self.member_of()?.cluster_id.clone(), self.history_id_and_recoveries()?);
         // Reading a place that hangs blocks a thread, even after the request has ended. So the task keeps its turn until then.
@@ -118,11 +151,11 @@ impl ClusterNode {
             ))),
             Some(found) => Ok((found.archive_id, archive.backup_numbers().await?.last().copied().unwrap_or(0))),
             // Most likely, a share is not mounted, and the backup would go to the node's own disk.
-            None if !may_be_emptied && layout.backup_targets().iter().any(|target| target.url == url) => {
+            None if !may_be_emptied && self.backups().targets.iter().any(|target| target.url == url) => {
                 Err(archive.not_found())
             }
             None => {
-                let origin = layout.backups.as_ref().and_then(|backups| backups.origin.clone());
+                let origin = self.layout().origin().cloned();
                 let marker = ArchiveMarker {
                     archive_id: rand::random::<u64>().max(1),
                     cluster_id,
@@ -145,7 +178,7 @@ impl ClusterNode {
         deadline: Instant,
     ) -> Result<GetBackupStatusResponse, Failure> {
         self.catch_up(deadline).await?;
-        let backups = self.layout().backups.clone().unwrap_or_default();
+        let backups = StoredBackups::clone(&self.backups());
         let mut targets = Vec::new();
         for target in backups.targets {
             let reports = self.archiving_reports(target.archive_id, false).await;
@@ -164,7 +197,7 @@ impl ClusterNode {
                 problems: reports.problems,
             });
         }
-        Ok(GetBackupStatusResponse { targets, recent: backups.recent, origin: backups.origin })
+        Ok(GetBackupStatusResponse { targets, recent: backups.recent, origin: self.layout().origin().cloned() })
     }
 
     /// Sets the schedule of the cluster's archive.
@@ -186,12 +219,12 @@ impl ClusterNode {
         if schedule.keep.is_some_and(|keep| keep.rule == Some(Rule::Backups(0))) {
             return Err(Failure::invalid_field("keep", "must be at least 1 backup, not 0"));
         }
-        self.change_layout(false, deadline, move |draft| {
-            let archive = draft.layout.backups_mut().targets.iter_mut().find(|target| target.is_archive);
+        self.change_backups(deadline, move |backups, events| {
+            let archive = backups.targets.iter_mut().find(|target| target.is_archive);
             let archive =
                 archive.ok_or_else(|| refused("the cluster has no archive: `cirrus backup create URL` begins one"))?;
             let has_changed = archive.schedule.replace(schedule) != Some(schedule);
-            draft.events.extend(has_changed.then(|| "an operator has changed the schedule of backups".to_owned()));
+            events.extend(has_changed.then(|| "an operator has changed the schedule of backups".to_owned()));
             Ok(ScheduleBackupsResponse {})
         })
         .await
@@ -207,12 +240,12 @@ impl ClusterNode {
         deadline: Instant,
     ) -> Result<StopBackupsResponse, Failure> {
         let url = (!request.url.is_empty()).then(|| normal_url(&request.url)).transpose()?;
-        self.change_layout(false, deadline, move |draft| {
-            let targets = &mut draft.layout.backups_mut().targets;
+        self.change_backups(deadline, move |backups, events| {
+            let targets = &mut backups.targets;
             let position =
                 targets.iter().position(|target| url.as_ref().map_or(target.is_archive, |url| *url == target.url));
             let stopped = position.map(|position| targets.remove(position).url);
-            draft.events.extend(stopped.as_ref().map(|url| format!("the cluster no longer writes to {url}")));
+            events.extend(stopped.as_ref().map(|url| format!("the cluster no longer writes to {url}")));
             Ok(StopBackupsResponse { url: stopped.unwrap_or_default() })
         })
         .await

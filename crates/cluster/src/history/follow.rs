@@ -115,7 +115,7 @@ impl ClusterNode {
         since_ms: u64,
         is_wanted: impl Fn(SlotRange) -> bool + Copy,
     ) -> Result<(Vec<LogCursor>, u64), Failure> {
-        let manifest = match self.layout().archive() {
+        let manifest = match self.backups().archive() {
             Some(target) => self.archiver(target).checked().await?.nearest_manifest(since_ms.saturating_sub(1)).await?,
             None => None,
         };

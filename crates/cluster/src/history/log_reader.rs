@@ -24,7 +24,7 @@ impl LogReader {
             Err(failure) if failure.is_only_purged() => failure,
             other => return other,
         };
-        let Some(target) = node.layout().archive().cloned() else {
+        let Some(target) = node.backups().archive().cloned() else {
             return Err(Failure { message: format!("{}, and the cluster has no archive", purged.message), ..purged });
         };
         let archived = match self.archived.take_if(|(archive_id, _)| *archive_id == target.archive_id) {

@@ -73,7 +73,7 @@ impl ClusterNode {
         self.check_has_history()?;
         let no_archive =
             || Failure::new(Reason::HistoryPurged, "the cluster has no archive: `cirrus backup create URL` begins one");
-        let archive = self.archiver(self.layout().archive().ok_or_else(no_archive)?).checked().await?;
+        let archive = self.archiver(self.backups().archive().ok_or_else(no_archive)?).checked().await?;
         for shard in archive.manifest_until(excerpt.earliest_ms()).await?.shards {
             let (base, start) = base_of(&shard);
             if excerpt.owners_in(start.slots).is_empty() {
@@ -120,7 +120,7 @@ impl ClusterNode {
 
     /// Whether a cursor is at a gap in the archive that began after a time.
     async fn is_gap_after(&self, at_ms: u64, cursor: &LogCursor) -> Result<bool, Failure> {
-        let Some(archiver) = self.layout().archive().map(|target| self.archiver(target)) else { return Ok(false) };
+        let Some(archiver) = self.backups().archive().map(|target| self.archiver(target)) else { return Ok(false) };
         let end = archiver.checked().await?.end().await?.unwrap_or_default();
         Ok(end.before_gap(cursor.shard_id, cursor.index).is_some_and(|before| at_ms <= before.until_ms))
     }

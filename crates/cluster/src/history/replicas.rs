@@ -12,8 +12,8 @@ use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{
-    Blank, ExecuteRequest, HistoryAnswer, HistoryRequest, LogCursor, LogSegment, ReadState, SecurityRecord, StatePage,
-    Table, execute_request, execute_response,
+    Blank, HistoryAnswer, HistoryRequest, LogCursor, LogSegment, ReadState, SecurityRecord, StatePage, Table,
+    execute_request, execute_response,
 };
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason, feature_level};
@@ -23,7 +23,6 @@ use tokio::time::Instant;
 
 use super::position::check_cursor;
 use crate::node::ClusterNode;
-use crate::routing::Route;
 
 /// Time limit for one request to a replica.
 pub(crate) const REQUEST_BOUND: Duration = Duration::from_secs(10);
@@ -38,7 +37,7 @@ impl ClusterNode {
     /// Answers another node's request about this node's replicas.
     ///
     /// # Errors
-    /// NO_LEADER or NOT_LEADER if another replica must answer; HISTORY_PURGED; those of a recovery.
+    /// NO_LEADER or NOT_LEADER if another replica must answer; HISTORY_PURGED.
     pub async fn answer_history(
         &self,
         shard_id: u32,
@@ -75,15 +74,6 @@ impl ClusterNode {
                 answer.page = Some(self.in_turn(read_page(shard.clone(), request)).await?.0);
                 answer.position = Some(self.with_slots(shard.position()));
             }
-            Kind::DescribeArchiving(is_completing) => answer.archiving = self.describe_archiving(is_completing),
-            Kind::DescribeNode(_) => {
-                let layout = self.layout();
-                (answer.recoveries, answer.restore_token) = (layout.recoveries(), layout.restore_token());
-                answer.survivors = self.replication.shards().values().map(|shard| shard.survivor()).collect();
-            }
-            Kind::ForceMembers(members) => self.force_members(shard_id, members).await?,
-            Kind::AdoptSplit(split) => self.redraft(deadline, |draft| draft.adopt_split(split)).await?,
-            Kind::GiveUp(lost) => self.give_up(&lost, deadline).await?,
         }
         Ok(answer)
     }
@@ -160,33 +150,20 @@ impl ClusterNode {
         if node.node_id == self.config.node_id {
             return Box::pin(self.answer_history(shard_id, request, deadline)).await;
         }
-        let request = ExecuteRequest { shard_id, kind: Some(execute_request::Kind::History(request)) };
-        match self.forwarder.execute(node, request, deadline).await {
-            Ok(response) => match response.kind {
-                Some(execute_response::Kind::History(answer)) => Ok(answer),
-                _ => Err(Failure::internal(format!("{node} answered with something else"))),
-            },
-            // All these requests may be repeated.
-            Err(failure) if failure.reason == Reason::OutcomeUnknown => {
-                Err(Failure { reason: Reason::NoLeader, ..failure })
-            }
-            Err(failure) => Err(failure),
+        match self.forwarder.ask(node, shard_id, execute_request::Kind::History(request), deadline).await? {
+            Some(execute_response::Kind::History(answer)) => Ok(answer),
+            _ => Err(Failure::internal(format!("{node} answered with something else"))),
         }
     }
 
     /// Asks a shard's leader, and waits for one during an election.
     pub(crate) async fn ask_leader(&self, shard_id: u32, kind: Kind) -> Result<HistoryAnswer, Failure> {
         let deadline = Instant::now() + REQUEST_BOUND;
-        loop {
-            let leader = match self.route(shard_id, deadline, true, Shard::leads).await? {
-                Route::Here(_) => self.replication.node().into(),
-                Route::Leader(leader) => leader,
-            };
-            match self.ask_node(&leader, shard_id, kind.clone(), deadline).await {
-                Ok(answer) => return Ok(answer),
-                Err(failure) => self.pause_before_retry(shard_id, failure, deadline, true).await?,
-            }
-        }
+        let ask = |leader: Recipient| {
+            let kind = kind.clone();
+            async move { self.ask_node(&leader, shard_id, kind, deadline).await }
+        };
+        self.with_leader(shard_id, deadline, ask).await
     }
 
     /// Asks this node's replica, the leader and the other voters in turn, until one can answer.

@@ -66,6 +66,7 @@ impl ClusterNode {
                 Kind::Load(_)
                 | Kind::RegisterNode(_)
                 | Kind::ChangeLayout(_)
+                | Kind::ChangeBackups(_)
                 | Kind::ReplaceRecord(_)
                 | Kind::RequireCatalog(_),
             ) => Ok(()),
@@ -146,8 +147,8 @@ impl ClusterNode {
                 None if from == 0 => Some("a restore has begun".to_owned()),
                 None => (to == 0).then(|| "the restore was undone".to_owned()),
             });
-            let backups = draft.layout.backups_mut();
-            (backups.restore_token, backups.origin) = (to, origin.clone().or(backups.origin.take()));
+            let branch = draft.layout.branch_mut();
+            (branch.restore_token, branch.origin) = (to, origin.clone().or(branch.origin.take()));
             Ok(())
         })
         .await?;

@@ -69,6 +69,7 @@ impl Draft {
     }
 
     /// The first half of a recovery: takes all replicas from the lost nodes, and begins a new branch of the history.
+    /// The catalog then stops all backups.
     pub(crate) fn give_up(&mut self, lost: &LostNodes) {
         let node_ids = &lost.node_ids;
         let known: Vec<u64> = node_ids.iter().copied().filter(|id| self.layout.nodes.contains_key(id)).collect();
@@ -90,16 +91,14 @@ impl Draft {
         }
         // The data shards may have made these splits, or others with the same ids.
         self.cancel_splits();
-        let backups = self.layout.backups_mut();
-        backups.running_recovery = Some(lost.clone());
+        let branch = self.layout.branch_mut();
+        branch.running_recovery = Some(lost.clone());
         // A database that has the number of a lost schema would skip the upgrade to another one with that number. And a new schedule would
         // go on at the tick of a lost one.
-        backups.number_floor += if lost.catalog_is_behind { LOST_NUMBERS_MAX } else { 0 };
-        backups.recoveries = backups.recoveries.saturating_add(1);
-        let stopped = std::mem::take(&mut backups.targets);
+        branch.number_floor += if lost.catalog_is_behind { LOST_NUMBERS_MAX } else { 0 };
+        branch.recoveries = branch.recoveries.saturating_add(1);
         self.events
             .push("an operator has recovered the cluster from a minority; acknowledged writes may be lost".to_owned());
-        self.events.extend(stopped.iter().map(|target| format!("the cluster no longer writes to {}", target.url)));
     }
 
     /// The second half: removes the lost nodes for good.

@@ -16,13 +16,12 @@ use tokio::time::Instant;
 
 use super::nodes::{EXPECTED_NODES_MAX, check_address};
 use super::settings::VERSIONS_KEPT;
-use crate::backup::TARGETS_MAX;
 use crate::node::ClusterNode;
 use crate::planning::{Draft, SPLIT_REASON_BYTES_MAX, check_zone};
 use crate::survey::Survey;
 use crate::upkeep::layout;
 
-const BACKUPS_BYTES_MAX: usize = 16 * 1024;
+const BRANCH_BYTES_MAX: usize = 16 * 1024;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Another attempt begins only if this much time is left.
 const ATTEMPT_MIN: Duration = Duration::from_secs(1);
@@ -151,10 +150,8 @@ impl ClusterNode {
                 }
                 other => other.map(|(answer, _)| answer),
             };
-            let may_pass =
-                |reason| reason == Reason::NotReady || reason == Reason::ChangeRefused && !survey.is_complete();
             match result {
-                Err(failure) if may_pass(failure.reason) && Instant::now() + ATTEMPT_MIN < deadline => {
+                Err(failure) if survey.may_pass(&failure) && Instant::now() + ATTEMPT_MIN < deadline => {
                     tokio::time::sleep(RETRY_PAUSE).await
                 }
                 result => return result,
@@ -169,8 +166,7 @@ fn check_sizes(layout: &StoredLayout) -> Result<(), String> {
     for (what, actual, limit) in [
         ("expected nodes", layout.expected_nodes.len(), EXPECTED_NODES_MAX),
         ("versions of the settings", layout.settings.len(), VERSIONS_KEPT),
-        ("URLs for backups", layout.backup_targets().len(), TARGETS_MAX),
-        ("bytes about backups", layout.backups.as_ref().map_or(0, prost::Message::encoded_len), BACKUPS_BYTES_MAX),
+        ("bytes about restores", layout.branch.as_ref().map_or(0, prost::Message::encoded_len), BRANCH_BYTES_MAX),
         ("bytes in the reason for a split", reason_bytes, SPLIT_REASON_BYTES_MAX),
     ] {
         if actual > limit {

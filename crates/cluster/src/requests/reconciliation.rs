@@ -12,9 +12,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cirrus_engine::erasures;
-use cirrus_evaluator::catalog::CATALOG_SHARD;
 use cirrus_proto::internal::v1::history_request::Kind;
-use cirrus_proto::internal::v1::{OwnSlots, ReadState, RequireCatalog, Survivor, Table};
+use cirrus_proto::internal::v1::{OwnSlots, ReadState, RequireCatalog, Survivor, Table, recovery_request};
 use cirrus_proto::v1::Split;
 use cirrus_proto::{Failure, Reason, ShardMap};
 use tokio::time::Instant;
@@ -75,7 +74,7 @@ impl Reconciliation<'_> {
         let begun = usize::from(layout.running_split().is_some());
         let map = layout.shard_map(self.node.member_of()?.first_shard_count, begun)?;
         if let Some(split) = heads.splits_after(map)?.into_iter().next() {
-            self.node.ask_leader(CATALOG_SHARD, Kind::AdoptSplit(split)).await?;
+            self.node.ask_catalog_leader(recovery_request::Kind::AdoptSplit(split)).await?;
         }
         match heads.shard_count() {
             count if count <= self.node.shard_count() => Ok(()),

@@ -10,9 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cirrus_evaluator::catalog::CATALOG_SHARD;
-use cirrus_proto::internal::v1::history_request::Kind;
+use cirrus_proto::internal::v1::recovery_request::Kind;
 use cirrus_proto::internal::v1::{
-    ArchiveEnd, Blank, HistoryAnswer, LostNodes, Membership, ShardLayout, Survivor, VoterSet,
+    ArchiveEnd, Blank, LostNodes, Membership, RecoveryAnswer, RecoveryRequest, ShardLayout, Survivor, VoterSet,
+    execute_request, execute_response,
 };
 use cirrus_proto::v1::{RecoverRequest, RecoverResponse, ShardRecovery};
 use cirrus_proto::{Advice, Failure, Reason};
@@ -20,6 +21,7 @@ use cirrus_replication::Recipient;
 use tokio::time::Instant;
 
 use super::reconciliation::{Heads, Reconciliation};
+use crate::history::replicas::REQUEST_BOUND;
 use crate::node::ClusterNode;
 use crate::planning::{Draft, named_shards};
 use crate::readiness::listed;
@@ -123,7 +125,7 @@ impl ClusterNode {
         self.force(&found, |shard_id| shard_id == CATALOG_SHARD, deadline).await?;
         let RecoverResponse { catalog_is_behind, rights_are_behind, .. } = response;
         let lost = LostNodes { node_ids: lost_node_ids, catalog_is_behind, rights_are_behind };
-        while let Err(failure) = self.ask_leader(CATALOG_SHARD, Kind::GiveUp(lost.clone())).await {
+        while let Err(failure) = self.ask_catalog_leader(Kind::GiveUp(lost.clone())).await {
             if matches!(failure.advice(), Advice::FixRequest | Advice::Report) || Instant::now() + PAUSE >= deadline {
                 return Err(failure);
             }
@@ -156,16 +158,64 @@ impl ClusterNode {
         steps.repeat_erasures().await?;
         steps.replace_fences().await?;
         self.change_layout(false, deadline, |draft| {
-            let was_recovering = draft.layout.backups_mut().running_recovery.take().is_some();
+            let was_recovering = draft.layout.branch_mut().running_recovery.take().is_some();
             draft.events.extend(was_recovering.then(|| "the recovery is complete".to_owned()));
             Ok(())
         })
         .await
     }
 
-    /// Asks all nodes at once.
-    pub(crate) async fn ask_all(&self, kind: Kind, deadline: Instant) -> Vec<(u64, Result<HistoryAnswer, Failure>)> {
-        self.ask_each(self.recipients(), kind, deadline).await
+    /// Takes a step of a recovery for the node that runs it.
+    ///
+    /// # Errors
+    /// NOT_LEADER or NO_LEADER if the catalog's leader must take it; CHANGE_REFUSED; those of a catalog command.
+    pub async fn answer_recovery(
+        &self,
+        shard_id: u32,
+        request: RecoveryRequest,
+        deadline: Instant,
+    ) -> Result<RecoveryAnswer, Failure> {
+        self.check_has_history()?;
+        let mut answer = RecoveryAnswer::default();
+        match request.kind.ok_or_else(|| Failure::invalid_field("kind", "one must be set"))? {
+            Kind::DescribeNode(_) => {
+                let layout = self.layout();
+                (answer.recoveries, answer.restore_token) = (layout.recoveries(), layout.restore_token());
+                answer.survivors = self.replication.shards().values().map(|shard| shard.survivor()).collect();
+            }
+            Kind::ForceMembers(members) => self.force_members(shard_id, members).await?,
+            Kind::AdoptSplit(split) => self.redraft(deadline, |draft| draft.adopt_split(split)).await?,
+            Kind::GiveUp(lost) => self.give_up(&lost, deadline).await?,
+        }
+        Ok(answer)
+    }
+
+    /// Asks a node, which may be this one.
+    async fn ask_survivor(
+        &self,
+        node: &Recipient,
+        shard_id: u32,
+        kind: Kind,
+        deadline: Instant,
+    ) -> Result<RecoveryAnswer, Failure> {
+        let request = RecoveryRequest { kind: Some(kind) };
+        if node.node_id == self.config.node_id {
+            return Box::pin(self.answer_recovery(shard_id, request, deadline)).await;
+        }
+        match self.forwarder.ask(node, shard_id, execute_request::Kind::Recovery(request), deadline).await? {
+            Some(execute_response::Kind::Recovery(answer)) => Ok(answer),
+            _ => Err(Failure::internal(format!("{node} answered with something else"))),
+        }
+    }
+
+    /// Asks the catalog's leader, and waits for one during an election.
+    pub(super) async fn ask_catalog_leader(&self, kind: Kind) -> Result<RecoveryAnswer, Failure> {
+        let deadline = Instant::now() + REQUEST_BOUND;
+        let ask = |leader: Recipient| {
+            let kind = kind.clone();
+            async move { self.ask_survivor(&leader, CATALOG_SHARD, kind, deadline).await }
+        };
+        self.with_leader(CATALOG_SHARD, deadline, ask).await
     }
 
     fn recipients(&self) -> BTreeMap<u64, Recipient> {
@@ -177,18 +227,20 @@ impl ClusterNode {
         nodes: BTreeMap<u64, Recipient>,
         kind: Kind,
         deadline: Instant,
-    ) -> Vec<(u64, Result<HistoryAnswer, Failure>)> {
+    ) -> Vec<(u64, Result<RecoveryAnswer, Failure>)> {
         let ask = |(node_id, node): (u64, Recipient)| {
             let kind = kind.clone();
-            async move { (node_id, self.ask_node(&node, CATALOG_SHARD, kind, deadline).await) }
+            async move { (node_id, self.ask_survivor(&node, CATALOG_SHARD, kind, deadline).await) }
         };
         futures::future::join_all(nodes.into_iter().map(ask).collect::<Vec<_>>()).await
     }
 
     /// Waits until every node that answers knows a change of the layout, but not beyond the deadline.
-    pub(crate) async fn await_nodes(&self, deadline: Instant, knows: impl Fn(&HistoryAnswer) -> bool) {
+    pub(crate) async fn await_nodes(&self, deadline: Instant, knows: impl Fn(&RecoveryAnswer) -> bool) {
         while Instant::now() < deadline {
-            let answers = self.ask_all(Kind::DescribeNode(Blank {}), deadline.min(Instant::now() + ANSWER_BOUND)).await;
+            let answers = self
+                .ask_each(self.recipients(), Kind::DescribeNode(Blank {}), deadline.min(Instant::now() + ANSWER_BOUND))
+                .await;
             if answers.iter().flat_map(|(_, answer)| answer).all(&knows) {
                 return;
             }
@@ -238,7 +290,7 @@ impl ClusterNode {
     }
 
     async fn describe_recovery(&self, found: &Findings) -> RecoverResponse {
-        let target = self.layout().archive().cloned();
+        let target = self.backups().archive().cloned();
         let reading = async {
             let Some(target) = &target else { return Ok(None) };
             self.archiver(target).checked().await?.end().await
@@ -264,7 +316,7 @@ impl ClusterNode {
         let is_dropped = |id: &&u64| found.silent.contains(id) && !found.catalog_voters.contains(id);
         let dropped = voters.iter().filter(is_dropped).count();
         let was_interrupted = layout.is_recovering() || (dropped > 0 && 2 * dropped >= voters.len());
-        let earlier = layout.backups.as_ref().and_then(|backups| backups.running_recovery.clone()).unwrap_or_default();
+        let earlier = layout.branch.as_ref().and_then(|branch| branch.running_recovery.clone()).unwrap_or_default();
         let is_lost = |index: u64| (was_interrupted || !found.broken.is_empty()) && found.catalog_index < index;
         RecoverResponse {
             lost_node_ids: found.silent.clone(),
@@ -286,7 +338,7 @@ impl ClusterNode {
             let best = best.as_ref().and_then(|(node_id, _, members)| Some((found.answering.get(node_id)?, members)));
             let (node, members) =
                 best.ok_or_else(|| refused(format!("no replica of shard {shard_id} has survived")))?;
-            self.ask_node(node, *shard_id, Kind::ForceMembers(members.clone()), deadline).await?;
+            self.ask_survivor(node, *shard_id, Kind::ForceMembers(members.clone()), deadline).await?;
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use cirrus_evaluator::catalog::{self, CATALOG_SHARD};
 use cirrus_machine::threads;
-use cirrus_proto::internal::v1::{NodeIdentity, StoredLayout};
+use cirrus_proto::internal::v1::{NodeIdentity, StoredBackups, StoredLayout};
 use cirrus_proto::settings::TRANSFER_MIB_PER_SECOND;
 use cirrus_proto::{Failure, Reason};
 use tokio::time::Instant;
@@ -24,6 +24,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 #[derive(Clone, Default)]
 pub(crate) struct KnownLayout {
     pub(crate) layout: Arc<StoredLayout>,
+    backups: Arc<StoredBackups>,
     /// The last entry that the catalog had applied then.
     pub(crate) read_at: u64,
     /// The ids of the nodes that the catalog listed then.
@@ -38,6 +39,11 @@ impl ClusterNode {
     /// Returns the newest layout that this node knows. It is empty at the first feature level.
     pub fn layout(&self) -> Arc<StoredLayout> {
         self.layout.read().layout.clone()
+    }
+
+    /// Returns the newest record of backups that this node knows.
+    pub(crate) fn backups(&self) -> Arc<StoredBackups> {
+        self.layout.read().backups.clone()
     }
 
     /// Whether the node has put a catalog into force that lists it: its feature level, its rights and its layout.
@@ -81,12 +87,13 @@ pub(crate) async fn learn(node: &ClusterNode) -> Result<(), Failure> {
     if applied() <= node.layout.read().read_at {
         return Ok(());
     }
-    let (read_at, layout, member_ids, cluster) = loop {
+    let (read_at, layout, backups, member_ids, cluster) = loop {
         let (before, layout) = (applied(), catalog::layout(&catalog.view())?);
+        let backups = Arc::new(catalog::backups(&catalog.view())?);
         let member_ids = catalog::nodes(&catalog.view())?.into_keys().collect();
         let cluster = catalog::cluster(&catalog.view())?.unwrap_or_default();
         if applied() == before {
-            break (before, layout, member_ids, cluster);
+            break (before, layout, backups, member_ids, cluster);
         }
     };
     node.evaluators.rights().refresh(0, Duration::ZERO)?;
@@ -104,7 +111,7 @@ pub(crate) async fn learn(node: &ClusterNode) -> Result<(), Failure> {
         node.limits.set(layout.limits(node.config.limits));
         node.replication.set_transfer_rate(layout.setting(&TRANSFER_MIB_PER_SECOND) << 20);
         layout.removed_node_ids.iter().for_each(|node_id| node.replication.exclude_node(*node_id));
-        *known = KnownLayout { layout: Arc::new(layout), read_at, member_ids, history_id, schedules };
+        *known = KnownLayout { layout: Arc::new(layout), backups, read_at, member_ids, history_id, schedules };
     }
     Ok(())
 }

@@ -170,7 +170,7 @@ impl ClusterNode {
             ) => {
                 return Err(Failure::invalid_field("command", "is proposed by a shard's own leader only"));
             }
-            Some(Kind::ReplaceRecord(_)) => true,
+            Some(Kind::ReplaceRecord(_) | Kind::ChangeBackups(_)) => true,
             _ => cirrus_engine::cause(command) == Cause::Definition,
         };
         match is_catalogs == (shard_id == CATALOG_SHARD) {

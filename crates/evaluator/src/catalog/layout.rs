@@ -1,26 +1,18 @@
-//! Stores the layout, which says where the replicas should be, and the events that led to it.
-//!
-//! | key | value |
-//! | --- | --- |
-//! | `layout` | `StoredLayout` |
-//! | `event/` + the event's number modulo [`EVENTS_KEPT`], big-endian | `ClusterEvent` |
+//! Stores the layout, which says where the replicas should be: a `StoredLayout` under the key `layout`.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_engine::{Transaction, View};
 use cirrus_proto::internal::v1::{self as pb, StoredLayout, Table, reply};
-use cirrus_proto::v1::ClusterEvent;
 use cirrus_proto::{Failure, Reason, feature_level, settings};
 use prost::Message as _;
 
 use super::cluster::{CLUSTER_KEY, new_history_id, node_key};
 use super::reads::{Committed, Reads, decode};
+use super::{backups, events};
 
 const LAYOUT_KEY: &[u8] = b"layout";
-const EVENT_PREFIX: &[u8] = b"event/";
-const EVENTS_KEPT: u64 = 1000;
-const EVENT_CHARACTERS_MAX: usize = 500;
 /// Maximum size of a change, in bytes. A layout takes about 15 bytes for each shard.
 const CHANGE_BYTES_MAX: usize = 256 * 1024;
 
@@ -36,17 +28,6 @@ pub fn layout(view: &dyn View) -> Result<StoredLayout, Failure> {
     read(&Committed(view))
 }
 
-/// Returns the kept events, from the oldest to the latest.
-///
-/// # Errors
-/// INTERNAL if the stored data is unreadable.
-pub fn events(view: &dyn View) -> Result<Vec<ClusterEvent>, Failure> {
-    let stored = Committed(view).entries(EVENT_PREFIX)?.into_iter();
-    let mut events: Vec<ClusterEvent> = stored.map(|(_, value)| decode("event", value)).collect::<Result<_, _>>()?;
-    events.sort_by_key(|event| event.number);
-    Ok(events)
-}
-
 /// Replaces the layout, records the events, and deletes the entries of removed nodes. Fails with NOT_READY if the change is based on an
 /// earlier layout.
 pub(crate) fn change_layout(
@@ -59,7 +40,7 @@ pub(crate) fn change_layout(
     }
     let mut layout = command.layout.clone().ok_or_else(|| Failure::invalid_field("layout", "is missing"))?;
     let before = read(transaction)?;
-    if (layout.version, layout.last_event) != (before.version, before.last_event) {
+    if layout.version != before.version {
         let failure = Failure::new(Reason::NotReady, "another change to the cluster came first");
         return Err(failure.retry_after(Duration::from_millis(20)));
     }
@@ -78,12 +59,9 @@ pub(crate) fn change_layout(
     for node_id in &layout.removed_node_ids[before.removed_node_ids.len()..] {
         transaction.remove(Table::Catalog, node_key(*node_id))?;
     }
-    for text in &command.events {
-        layout.last_event += 1;
-        let text = text.chars().take(EVENT_CHARACTERS_MAX).collect();
-        let event = ClusterEvent { number: layout.last_event, at_ms: transaction.head().clock_ms, text };
-        let key = [EVENT_PREFIX, &(event.number % EVENTS_KEPT).to_be_bytes()].concat();
-        transaction.write(Table::Catalog, key.into(), event.encode_to_vec().into())?;
+    events::record(&command.events, transaction)?;
+    if layout.recoveries() != before.recoveries() {
+        backups::stop_after_recovery(layout.recoveries(), transaction)?;
     }
     layout.version += 1;
     transaction.write(Table::Catalog, Bytes::from_static(LAYOUT_KEY), layout.encode_to_vec().into())?;

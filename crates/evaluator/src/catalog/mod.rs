@@ -3,7 +3,9 @@
 //! | entries | file |
 //! | --- | --- |
 //! | the cluster, its nodes | `cluster` |
-//! | where the replicas should be, the settings, past events | `layout` |
+//! | where the replicas should be, the settings | `layout` |
+//! | where backups go | `backups` |
+//! | past events | `events` |
 //! | libraries and their versions | `libraries`, `library_changes` |
 //! | schedules | `schedules` |
 //! | schemas of databases, SPHiveDB's settings | `schemas` |
@@ -11,7 +13,9 @@
 //!
 //! `view` waits until this node's replica is new enough; `library_cache` and `schema_cache` keep recently read entries.
 
+mod backups;
 mod cluster;
+mod events;
 mod layout;
 pub(crate) mod libraries;
 mod library_cache;
@@ -24,10 +28,13 @@ mod security;
 mod terms;
 mod view;
 
+pub use self::backups::backups;
+pub(crate) use self::backups::change_backups;
 pub use self::cluster::{KnownNode, cluster, nodes};
 pub(crate) use self::cluster::{create_cluster, register_node};
+pub use self::events::events;
 pub(crate) use self::layout::change_layout;
-pub use self::layout::{events, layout};
+pub use self::layout::layout;
 pub(crate) use self::reads::Committed;
 pub use self::schedules::schedules;
 pub use self::schemas::offers_dbfile;
@@ -35,9 +42,7 @@ pub(crate) use self::security::replace_record;
 pub use self::security::{Record, record};
 pub(crate) use self::terms::{Called, Terms};
 pub(crate) use self::view::{CATALOG_WAIT, CatalogHandle, Found};
-
-/// The shard that holds the catalog.
-pub const CATALOG_SHARD: u32 = 0;
+pub use cirrus_proto::CATALOG_SHARD;
 
 /// Whether an entry belongs to a library, a schedule or a schema. A restore copies these entries. All others describe one cluster.
 pub fn is_definition(key: &[u8]) -> bool {

@@ -56,6 +56,7 @@ fn stores_data(command: &Command) -> bool {
             | Kind::SplitShard(_)
             | Kind::RequireCatalog(_)
             | Kind::ChangeLayout(_)
+            | Kind::ChangeBackups(_)
             | Kind::ReplaceRecord(_)
             | Kind::RemoveErased(_)
             | Kind::RegisterNode(_),
