@@ -243,7 +243,9 @@ impl Rule {
             return false;
         }
         let has_dbname = |dbname: &str| self.dbname.as_ref().is_none_or(|own| own == dbname);
-        let has_key = |key: &[u8]| self.dbname.is_none() && self.prefix.as_ref().is_none_or(|own| key.starts_with(own));
+        let has_key = |key: &[u8]| {
+            self.dbname.is_none() && self.prefix.as_ref().is_none_or(|own| self.covers(own, key, resource))
+        };
         let fits = match *resource {
             Resource::Key(key) | Resource::Prefix(key) => has_key(key),
             Resource::User(_) => self.prefix.is_none() && self.dbname.is_none(),
@@ -263,6 +265,20 @@ impl Rule {
                 User::OfCall => variables.of_call.contains(&owner),
             })
         })
+    }
+
+    /// Whether the rule's prefix holds for a resource's key. The caller chooses the key's hash tag, and with it the user whose data a call
+    /// reaches, and whose quota a write uses up. So the beginning of the key is not enough.
+    fn covers(&self, prefix: &[u8], key: &[u8], resource: &Resource<'_>) -> bool {
+        let is_in_name = |user: &[u8]| user.starts_with(prefix);
+        if self.denies {
+            // A call reaches all keys of its user, whichever of them it names.
+            let is_denied = |user| is_in_name(user) || Resource::Prefix(prefix).user() == Some(user);
+            let is_call = matches!(resource, Resource::Call { .. });
+            return key.starts_with(prefix) || is_call && resource.user().is_some_and(is_denied);
+        }
+        let names_users = || self.user.is_some() || prefix.contains(&b'{');
+        key.starts_with(prefix) && (names_users() || resource.user().is_none_or(is_in_name))
     }
 
     fn names(&self, procedure: &str) -> bool {
