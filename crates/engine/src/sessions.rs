@@ -45,6 +45,8 @@
 mod layout;
 mod merge;
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Reply, StoredReply, StoredSession, Table};
@@ -302,14 +304,30 @@ fn from_before_credentials(tx: &Transaction<'_>, id: &RequestId) -> Result<Optio
     Ok(restored.map(|session| StoredSession { last_used_ms: 0, is_restored: false, ..session }))
 }
 
-/// Returns the name of a client's session. Callers cannot reach each other's sessions, even if they know or guess the client id.
+/// Returns the name of a client's session. Callers cannot reach each other's sessions, even if they know or guess the client id. Nor can
+/// tokens of one account that differ in their rights. A renewed token has the same rights, and so finds its predecessor's replies.
 fn session_id(command: &Command, id: &RequestId) -> Bytes {
     let Some(caller) = command.caller.as_ref().filter(|caller| !caller.is_anonymous()) else {
         return id.client_id.clone();
     };
-    let hash = Sha256::new().chain_update([caller.kind as u8]).chain_update((caller.name.len() as u32).to_be_bytes());
-    let hash = hash.chain_update(&caller.name).chain_update(&caller.only_user).finalize();
-    [&id.client_id, &hash[..CALLER_HASH_BYTES]].concat().into()
+    let mut hash = Sha256::new().chain_update([caller.kind as u8, u8::from(caller.read_only)]);
+    for name in [&caller.name, &caller.only_user] {
+        hash.update((name.len() as u32).to_be_bytes());
+        hash.update(name);
+    }
+    for roles in [&caller.roles, &caller.only_roles] {
+        let mut add = |role: &String| {
+            hash.update((role.len() as u16).to_be_bytes());
+            hash.update(role);
+        };
+        // The order in which a token lists its roles means nothing.
+        match roles.is_sorted_by(|earlier, later| earlier < later) {
+            true => roles.iter().for_each(&mut add),
+            false => BTreeSet::from_iter(roles).into_iter().for_each(&mut add),
+        }
+        hash.update(u16::MAX.to_be_bytes());
+    }
+    [&id.client_id, &hash.finalize()[..CALLER_HASH_BYTES]].concat().into()
 }
 
 fn repeat(tx: &Transaction<'_>, client_id: &[u8], id: &RequestId, fingerprint: &[u8; 32]) -> Result<Reply, Failure> {

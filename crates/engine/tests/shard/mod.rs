@@ -33,7 +33,10 @@ impl Shard {
     }
 
     pub fn run(&mut self, kind: Kind) -> Result<Reply, Failure> {
-        let command = Command::own(kind);
+        self.run_command(Command::own(kind))
+    }
+
+    pub fn run_command(&mut self, command: Command) -> Result<Reply, Failure> {
         validate(&command, &self.limits)?;
         let mut head = ShardHead::load(&self.view)?;
         head.advance_to(Moment { now_ms: self.now_ms });
