@@ -8,6 +8,15 @@ use hashbrown::DefaultHashBuilder;
 
 use crate::internal::v1::{Caller, CallerKind, Command, Query, command, query};
 
+/// On whose behalf a command or a query runs.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Principal<'a> {
+    /// The cluster's own work, such as a sweep or a split. It needs no rights, and counts towards no share or quota.
+    Cluster,
+    /// A client's request. The caller may be anonymous.
+    Client(&'a Caller),
+}
+
 impl Caller {
     /// Returns the holder of an account.
     pub fn account(name: &str) -> Caller {
@@ -53,6 +62,12 @@ impl Command {
     pub fn of(caller: &Caller, kind: command::Kind) -> Command {
         Command { kind: Some(kind), caller: Some(caller.clone()) }
     }
+
+    /// Returns on whose behalf the command runs. Between nodes, the cluster's own commands are those without a caller.
+    #[inline]
+    pub fn principal(&self) -> Principal<'_> {
+        self.caller.as_ref().map_or(Principal::Cluster, Principal::Client)
+    }
 }
 
 impl Query {
@@ -64,5 +79,11 @@ impl Query {
     /// Returns a client's query.
     pub fn of(caller: &Caller, kind: query::Kind, consistency: impl Into<i32>) -> Query {
         Query { caller: Some(caller.clone()), ..Query::own(kind, consistency) }
+    }
+
+    /// Returns on whose behalf the query runs. Between nodes, the cluster's own queries are those without a caller.
+    #[inline]
+    pub fn principal(&self) -> Principal<'_> {
+        self.caller.as_ref().map_or(Principal::Cluster, Principal::Client)
     }
 }

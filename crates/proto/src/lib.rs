@@ -36,6 +36,7 @@ mod time;
 mod unsent;
 pub mod value;
 
+pub use caller::Principal;
 pub use counted::counted;
 pub use failure::Failure;
 pub use hex::{from_hex, hex};

@@ -4,6 +4,9 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
+/// If an import of a database has stored nothing for this long, its node is assumed to have failed, and another import may replace it.
+pub const IMPORT_ABANDONED_AFTER_MS: u64 = 10_000;
+
 /// The limits of one node. A request that exceeds a limit fails, and the [`Failure`](crate::Failure) names the limit and the actual size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {

@@ -22,9 +22,6 @@ use crate::routing::{Route, Routed, may_read};
 /// commands.
 const IMPORT_PART_BYTES: usize = 512 * 1024;
 
-/// If an import has stored nothing for this long, its node is assumed to have failed, and another import may replace it.
-const ABANDONED_AFTER_MS: u64 = 10_000;
-
 /// Time limit for undoing a failed import.
 const UNDO_BOUND: Duration = Duration::from_secs(5);
 
@@ -212,6 +209,7 @@ impl ClusterNode {
 /// If a database is busy only because the node that imported or removed it has failed, returns the unfinished database's generation.
 fn abandoned(failure: &Failure) -> Option<u64> {
     let number = |name| failure.metadata.get(name)?.parse::<u64>().ok();
-    let is_abandoned = failure.reason == Reason::DatabaseBusy && number(IDLE_MS)? >= ABANDONED_AFTER_MS;
+    let is_abandoned =
+        failure.reason == Reason::DatabaseBusy && number(IDLE_MS)? >= cirrus_proto::limits::IMPORT_ABANDONED_AFTER_MS;
     if is_abandoned { number(GENERATION) } else { None }
 }

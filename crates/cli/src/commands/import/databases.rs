@@ -24,7 +24,7 @@ const IMPORTS_AT_ONCE: usize = 4;
 const ATTEMPTS: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(250);
 /// How long to wait for another import of the same database. After this time without progress, the cluster lets a new one replace it.
-const BUSY_WAIT_MAX: Duration = Duration::from_secs(10);
+const BUSY_WAIT_MAX: Duration = Duration::from_millis(cirrus_proto::limits::IMPORT_ABANDONED_AFTER_MS);
 
 /// A database's name, and the contents of its SQLite file.
 #[derive(Clone, Debug, PartialEq)]
