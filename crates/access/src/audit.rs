@@ -1,15 +1,21 @@
 //! Collects a node's decisions until they are written and streamed. Recording never waits: if events come too fast, they are counted.
+//!
+//! The limits are by user first, so a flood loses only the events of the user who causes it, and its count names that user.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use bytes::Bytes;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::AuditEvent;
+use hashbrown::HashMap;
 use parking_lot::Mutex;
 
-/// Maximum number of waiting events of each kind, so that a flood of one kind cannot push out the others.
-const WAITING_MAX: usize = 4096;
-const DENIED_WAITING_MAX: usize = 256;
+/// Maximum number of one user's waiting events of each level. Denials cost no quota, so fewer of them are recorded.
+const USER_EVENTS_MAX: usize = 4096;
+const USER_DENIALS_MAX: usize = 64;
+/// An account with all its users may have this many times as many events, and all callers together twice that.
+const USERS_PER_ACCOUNT: usize = 4;
 
 /// Which decisions are kept. Each level includes the earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,14 +40,63 @@ pub struct Audit {
     kept: AuditLevel,
     /// The number of streams that want all events.
     listeners: Arc<AtomicUsize>,
-    queue: Mutex<Queue>,
+    /// By level.
+    queues: [Mutex<Queue>; 4],
+}
+
+/// The events of one level that have come since the queue was emptied.
+#[derive(Default)]
+struct Queue {
+    events: Vec<AuditEvent>,
+    /// The number of events, by the kind and the name of their caller.
+    accounts: HashMap<(i32, Bytes), usize>,
+    users: HashMap<(i32, Bytes, Bytes), UserEvents>,
+    /// The events that did not fit, from callers who have none in the queue.
+    dropped: u64,
 }
 
 #[derive(Default)]
-struct Queue {
-    events: Vec<Queued>,
-    /// By level: the events that have come since the queue was emptied.
-    counts: [usize; 4],
+struct UserEvents {
+    recorded: usize,
+    /// The index of the event that counts those which came too fast.
+    flood: Option<usize>,
+}
+
+impl Queue {
+    fn record(&mut self, level: AuditLevel, caller: &Caller, describe: impl FnOnce() -> AuditEvent) {
+        let user_max = if level == AuditLevel::Denials { USER_DENIALS_MAX } else { USER_EVENTS_MAX };
+        let account_max = USERS_PER_ACCOUNT * user_max;
+        let key = (caller.kind, caller.name.clone(), caller.only_user.clone());
+        let is_full = self.events.len() >= 2 * account_max;
+        if is_full && !self.users.contains_key(&key) {
+            self.dropped += 1;
+            return;
+        }
+        let user = self.users.entry(key).or_default();
+        if let Some(flood) = user.flood {
+            self.events[flood].dropped += 1;
+            return;
+        }
+        let of_account = self.accounts.entry((caller.kind, caller.name.clone())).or_default();
+        // A user's first event is recorded whatever the account's other users have done.
+        let event = if user.recorded == 0 || (!is_full && user.recorded < user_max && *of_account < account_max) {
+            user.recorded += 1;
+            *of_account += 1;
+            describe()
+        } else {
+            user.flood = Some(self.events.len());
+            AuditEvent { at_ms: describe().at_ms, dropped: 1, ..AuditEvent::default() }
+        };
+        let (token_id, parents) = caller.token_ids.split_last().unwrap_or((&0, &[]));
+        self.events.push(AuditEvent {
+            caller: caller.label(),
+            user: caller.only_user.clone(),
+            token_id: *token_id,
+            parent_token_ids: parents.to_vec(),
+            allowed: level != AuditLevel::Denials,
+            ..event
+        });
+    }
 }
 
 /// Makes the node record all decisions, until it is dropped.
@@ -55,10 +110,6 @@ impl Drop for Listening {
 
 const LEVELS: [AuditLevel; 4] =
     [AuditLevel::Administration, AuditLevel::Denials, AuditLevel::Writes, AuditLevel::Reads];
-
-fn waiting_max(level: AuditLevel) -> usize {
-    if level == AuditLevel::Denials { DENIED_WAITING_MAX } else { WAITING_MAX }
-}
 
 impl Audit {
     /// Creates a queue for a node that keeps decisions up to this level.
@@ -82,21 +133,21 @@ impl Audit {
         if !self.keeps(level) && self.listeners.load(Ordering::Relaxed) == 0 {
             return;
         }
-        let mut queue = self.queue.lock();
-        queue.counts[level as usize] += 1;
-        if queue.counts[level as usize] <= waiting_max(level) {
-            let (token_id, allowed) = (caller.token_ids.last().copied().unwrap_or(0), level != AuditLevel::Denials);
-            queue.events.push((level, AuditEvent { caller: caller.label(), token_id, allowed, ..describe() }));
-        }
+        self.queues[level as usize].lock().record(level, caller, describe);
     }
 
-    /// Empties the queue. The last events say how many were dropped.
+    /// Empties the queue, and returns its events in the order of their times.
     pub fn take(&self, now_ms: u64) -> Vec<Queued> {
-        let Queue { mut events, counts } = std::mem::take(&mut *self.queue.lock());
-        for (level, count) in LEVELS.into_iter().zip(counts).filter(|(level, count)| *count > waiting_max(*level)) {
-            let (dropped, allowed) = ((count - waiting_max(level)) as u64, level != AuditLevel::Denials);
-            events.push((level, AuditEvent { at_ms: now_ms, dropped, allowed, ..AuditEvent::default() }));
+        let mut taken = Vec::new();
+        for (level, queue) in LEVELS.into_iter().zip(&self.queues) {
+            let Queue { mut events, dropped, .. } = std::mem::take(&mut *queue.lock());
+            if dropped > 0 {
+                let allowed = level != AuditLevel::Denials;
+                events.push(AuditEvent { at_ms: now_ms, dropped, allowed, ..AuditEvent::default() });
+            }
+            taken.extend(events.into_iter().map(|event| (level, event)));
         }
-        events
+        taken.sort_by_key(|(_, event)| event.at_ms);
+        taken
     }
 }

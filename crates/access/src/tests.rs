@@ -166,3 +166,19 @@ fn a_flood_of_denials_pushes_out_no_administration() {
         1000
     );
 }
+
+#[test]
+fn a_flood_is_counted_for_its_user_and_pushes_out_no_other_user() {
+    let of =
+        |user: &str| Caller { only_user: user.to_owned().into(), token_ids: vec![7, 8], ..Caller::account("shop") };
+    let audit = Audit::default();
+    for user in ["ada", "eve", "mia", "tom", "zoe"] {
+        (0..1000).for_each(|_| audit.record(AuditLevel::Denials, &of(user), AuditEvent::default));
+    }
+    audit.record(AuditLevel::Denials, &of("bob"), AuditEvent::default);
+    let events: Vec<_> = audit.take(0).into_iter().map(|(_, event)| event).collect();
+    let of_ada = events.iter().filter(|event| event.user == "ada");
+    assert!(of_ada.clone().count() < 100 && of_ada.map(|event| event.dropped.max(1)).sum::<u64>() == 1000);
+    let of_bob = events.iter().find(|event| event.user == "bob").unwrap();
+    assert_eq!((of_bob.dropped, of_bob.token_id, &of_bob.parent_token_ids[..]), (0, 8, &[7][..]));
+}

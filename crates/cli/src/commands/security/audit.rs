@@ -88,21 +88,24 @@ async fn follow_node(
 }
 
 fn print(event: &AuditEvent, format: Format) -> io::Result<()> {
-    let AuditEvent { at_ms, node_id, caller, token_id, action, resource, allowed, rule, dropped } = event;
-    let (verdict, token) =
-        (if *allowed { "allowed" } else { "denied " }, (*token_id != 0).then(|| format!("{token_id:016x}")));
+    let AuditEvent { at_ms, node_id, caller, user, token_id, parent_token_ids, .. } = event;
+    let AuditEvent { action, resource, allowed, rule, dropped, .. } = event;
+    let verdict = if *allowed { "allowed" } else { "denied " };
+    let user = (!user.is_empty()).then(|| user.escape_ascii().to_string());
+    let token = (*token_id != 0).then(|| format!("{token_id:016x}"));
+    let parents: Vec<String> = parent_token_ids.iter().map(|id| format!("{id:016x}")).collect();
     if format == Format::Json {
         return output::json(&json!({
-            "at_ms": at_ms, "node_id": node_id, "caller": caller, "token_id": token, "action": action, "resource": resource,
-            "allowed": allowed, "rule": rule, "dropped": dropped,
+            "at_ms": at_ms, "node_id": node_id, "caller": caller, "user": user, "token_id": token, "parent_token_ids": parents,
+            "action": action, "resource": resource, "allowed": allowed, "rule": rule, "dropped": dropped,
         }));
     }
+    let user = user.map(|user| format!(" for {user}")).unwrap_or_default();
+    let chain: String = parents.iter().rev().map(|id| format!(" from {id}")).collect();
+    let token = token.map(|id| format!(" [token {id}{chain}]")).unwrap_or_default();
     let what = match dropped {
-        0 => format!(
-            "{caller}{}  {action} {resource}  ({rule})",
-            token.map(|id| format!(" [token {id}]")).unwrap_or_default()
-        ),
-        _ => format!("{dropped} more, which came too fast to be recorded"),
+        0 => format!("{caller}{user}{token}  {action} {resource}  ({rule})"),
+        _ => format!("{caller}{user}{token}  {dropped} more, which came too fast to be recorded"),
     };
     output::line(format!("{}  node {node_id}  {verdict}  {}", time_with_ms(*at_ms), on_one_line(&what)))
 }
