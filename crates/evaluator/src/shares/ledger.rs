@@ -1,7 +1,10 @@
 //! What each tenant takes of a node, and how long it must wait. The code is pure: the time is a parameter.
 //!
-//! A slow request cannot be interrupted, so its tenant pays afterwards. If it took the time T while k lighter tenants were active, each of
-//! them is owed T, and the tenant waits for k × T. Without lighter tenants, or with quick requests, nobody ever waits.
+//! Nobody knows in advance which request is slow, so its tenant pays afterwards. If it took the time T while k lighter tenants were
+//! active, each of them is owed T, and the tenant waits for k × T. Without lighter tenants, or with quick requests, nobody ever waits.
+//!
+//! An account's heavy users wait for all of its debt. Its other users wait only for the part that the heavy ones did not cause. So one
+//! user's debt is not another's, and spreading the load over many users gains nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +27,11 @@ const CREDIT: Duration = Duration::from_secs(2);
 const DEBT_MAX: Duration = Duration::from_secs(120);
 /// A tenant is lighter if it has taken less than this part of another's load.
 const LIGHTER: f64 = 0.25;
+/// A user is a debtor of its account if it has caused this part of the account's load. More debtors than this are not told apart.
+const DEBTOR_PART: f64 = 0.125;
+const DEBTORS_MAX: usize = 8;
+/// If an account has no place left, this many of its users may still run one request each.
+const SPARE_PLACES: usize = 8;
 /// A tenant still counts as active this long after its last request.
 const ACTIVE: Duration = Duration::from_millis(50);
 /// While others are busy, a tenant may have this many requests running, divided by the number of the others.
@@ -62,6 +70,11 @@ pub(super) struct Tenant {
     unsettled: Duration,
     /// When the tenant will have paid its debt.
     paid_at: Option<Instant>,
+    /// The users who have caused much of an account's debt, and when the rest of the debt will be paid.
+    debtors: Vec<u64>,
+    rest_paid_at: Option<Instant>,
+    /// Number of running requests that have one of the [`SPARE_PLACES`].
+    pub(super) spare_taken: usize,
     /// Whether the debt has exceeded the credit since the tenant was last idle.
     is_heavy: bool,
 }
@@ -82,7 +95,7 @@ impl Tenant {
     }
 
     fn debt(&self, now: Instant) -> Duration {
-        self.paid_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now).saturating_sub(CREDIT))
+        beyond_credit(self.paid_at, now)
     }
 
     /// Whether dropping the tenant would let it take more than its share or its quota.
@@ -91,6 +104,14 @@ impl Tenant {
             || self.paid_at.is_some_and(|at| at > now)
             || self.allowances.iter_mut().flatten().any(|(_, left)| !left.is_full(now))
     }
+}
+
+fn later(paid_at: Option<Instant>, debt: Duration, now: Instant) -> Instant {
+    (paid_at.map_or(now, |at| at.max(now)) + debt).min(now + DEBT_MAX)
+}
+
+fn beyond_credit(paid_at: Option<Instant>, now: Instant) -> Duration {
+    paid_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now).saturating_sub(CREDIT))
 }
 
 /// The tenants of one kind.
@@ -116,6 +137,9 @@ impl Ledger {
             seen: now,
             unsettled: Duration::ZERO,
             paid_at: None,
+            debtors: Vec::new(),
+            rest_paid_at: None,
+            spare_taken: 0,
             is_heavy: false,
         });
         if now > tenant.seen + DECAY_STEP {
@@ -127,6 +151,45 @@ impl Ledger {
     /// Returns how long a tenant must wait until it has paid for its slow requests.
     pub(super) fn debt(&self, id: u64, now: Instant) -> Duration {
         self.tenants.get(&id).map_or(Duration::ZERO, |tenant| tenant.debt(now))
+    }
+
+    /// Returns how long a user must wait for its account's debt, and whether the user is one of those who caused it.
+    pub(super) fn debt_for(&self, id: u64, user: u64, now: Instant) -> (Duration, bool) {
+        match self.tenants.get(&id) {
+            None => (Duration::ZERO, false),
+            Some(account) if account.debtors.contains(&user) => (account.debt(now), true),
+            Some(account) => (beyond_credit(account.rest_paid_at, now), false),
+        }
+    }
+
+    /// Whether an account has a spare place for a user who has nothing running.
+    pub(super) fn has_spare_place(&self, id: u64) -> bool {
+        self.tenants.get(&id).is_none_or(|account| account.spare_taken < SPARE_PLACES)
+    }
+
+    /// Whether a tenant has no running request.
+    pub(super) fn is_idle(&self, id: u64) -> bool {
+        self.tenants.get(&id).is_none_or(|tenant| tenant.running == 0)
+    }
+
+    /// Records who has added `debt` to an account's debt: a user with this load, or nobody in particular.
+    pub(super) fn attribute(&mut self, id: u64, debt: Duration, user: Option<(u64, f64)>, now: Instant) {
+        let account = self.tenant(id, b"", now);
+        let is_debtor = user.is_some_and(|(user, load_s)| {
+            let is_heavy = load_s >= account.sums.load_s * DEBTOR_PART;
+            if is_heavy && account.debtors.len() < DEBTORS_MAX && !account.debtors.contains(&user) {
+                account.debtors.push(user);
+            }
+            account.debtors.contains(&user)
+        });
+        if !is_debtor {
+            account.rest_paid_at = Some(later(account.rest_paid_at, debt, now));
+        }
+    }
+
+    /// Returns a tenant's recent load, in seconds.
+    pub(super) fn load_s(&self, id: u64) -> f64 {
+        self.tenants.get(&id).map_or(0.0, |tenant| tenant.sums.load_s)
     }
 
     /// Whether a tenant may start another request. With `places`, it may take that many, and otherwise about as many as the others have.
@@ -164,13 +227,19 @@ impl Ledger {
         }
     }
 
-    /// Makes a tenant pay for a request that has run since `began`.
-    pub(super) fn charge(&mut self, (id, name): (u64, &[u8]), cost: Duration, began: Instant, now: Instant) {
+    /// Makes a tenant pay for a request that has run since `began`. Returns the debt that this adds.
+    pub(super) fn charge(
+        &mut self,
+        (id, name): (u64, &[u8]),
+        cost: Duration,
+        began: Instant,
+        now: Instant,
+    ) -> Duration {
         let tenant = self.tenant(id, name, now);
         tenant.sums.load_s += cost.as_secs_f64();
         tenant.unsettled += if cost < QUICK { Duration::ZERO } else { cost };
         if tenant.unsettled < SETTLED_FROM {
-            return;
+            return Duration::ZERO;
         }
         let (unsettled, light_s) = (std::mem::take(&mut tenant.unsettled), tenant.sums.load_s * LIGHTER);
         let is_owed =
@@ -178,8 +247,12 @@ impl Ledger {
         let owed_max = TENANTS_MAX.min(cost.div_duration_f64(COST_PER_TENANT) as usize);
         let owed = self.tenants.values().filter(is_owed).take(owed_max).count() as u32;
         let tenant = self.tenant(id, name, now);
-        tenant.paid_at = Some((tenant.paid_at.map_or(now, |at| at.max(now)) + unsettled * owed).min(now + DEBT_MAX));
+        if tenant.paid_at.is_none_or(|at| at <= now) {
+            tenant.debtors.clear();
+        }
+        tenant.paid_at = Some(later(tenant.paid_at, unsettled * owed, now));
         tenant.is_heavy |= !tenant.debt(now).is_zero();
+        unsettled * owed
     }
 
     /// Drops idle tenants.
@@ -221,10 +294,14 @@ mod tests {
     fn quick_requests_and_equal_tenants_never_wait() {
         let now = Instant::now();
         let mut ledger = crowded(64, now);
-        (0..100_000).for_each(|_| ledger.charge((0, b""), MS / 10, now, now));
+        for _ in 0..100_000 {
+            ledger.charge((0, b""), MS / 10, now, now);
+        }
         assert_eq!(ledger.debt(0, now), Duration::ZERO);
         let mut ledger = crowded(64, now);
-        (0..6400).for_each(|turn| ledger.charge((turn % 64 + 1, b""), 10 * MS, now, now));
+        for request in 0..6400 {
+            ledger.charge((request % 64 + 1, b""), 10 * MS, now, now);
+        }
         assert!((1..=64).all(|id| ledger.debt(id, now).is_zero()));
     }
 

@@ -51,17 +51,29 @@ pub struct Claim<'a> {
 impl<'a> Claim<'a> {
     /// Returns the claim of a request to one user's data, or with an empty name, to that of many.
     pub fn of_caller(caller: Option<&'a Caller>, user: &'a [u8]) -> Self {
-        Claim { caller, user }
+        // A token for one user never acts for anybody else, even in a scan.
+        let only_user = || caller.map_or(&[][..], |caller| &caller.only_user);
+        Claim { caller, user: if user.is_empty() { only_user() } else { user } }
     }
 
     /// Returns a command's claim.
     pub fn of_command(command: &'a Command) -> Self {
-        Claim { caller: command.caller.as_ref(), user: user_of_command(command) }
+        Claim::of_caller(command.caller.as_ref(), user_of_command(command))
     }
 
     /// Returns a query's claim.
     pub fn of_query(query: &'a Query) -> Self {
-        Claim { caller: query.caller.as_ref(), user: user_of_query(query) }
+        Claim::of_caller(query.caller.as_ref(), user_of_query(query))
+    }
+
+    /// Returns the user for whom the request counts; empty if it concerns many.
+    pub(crate) fn user(&self) -> &'a [u8] {
+        self.user
+    }
+
+    /// Whether the caller has a token for one user, and so shares its account with strangers.
+    fn is_confined(&self) -> bool {
+        self.caller.is_some_and(|caller| !caller.only_user.is_empty())
     }
 }
 
@@ -79,13 +91,31 @@ pub struct Shares {
 type Ids = [Option<u64>; 2];
 
 /// A request that is running.
-pub struct Running(Arc<Shares>, Ids);
+pub struct Running {
+    shares: Arc<Shares>,
+    ids: Ids,
+    /// Whether it has one of its account's spare places.
+    is_spare: bool,
+}
 
 /// A request that waits for its turn.
 struct Waiting<'s>(&'s Shares, usize, u64);
 
-fn tenants(ids: Ids) -> impl Iterator<Item = (usize, u64)> {
+fn tenants(ids: Ids) -> impl DoubleEndedIterator<Item = (usize, u64)> {
     ids.into_iter().enumerate().filter_map(|(kind, id)| Some((kind, id?)))
+}
+
+/// Returns the tenant in whose queue a request waits for a debt, and for how long.
+fn debt(ledgers: &[Ledger; 2], ids: Ids, now: Instant) -> Option<(usize, u64, Duration)> {
+    let debts = tenants(ids).map(|(kind, id)| match ids[USERS].filter(|_| kind == CALLERS) {
+        Some(user) => match ledgers[CALLERS].debt_for(id, user, now) {
+            // In the account's queue, a debtor would hold up the other users.
+            (debt, true) => (USERS, user, debt),
+            (debt, false) => (CALLERS, id, debt),
+        },
+        None => (kind, id, ledgers[kind].debt(id, now)),
+    });
+    debts.filter(|(_, _, debt)| !debt.is_zero()).max_by_key(|(_, _, debt)| *debt)
 }
 
 impl Shares {
@@ -104,11 +134,28 @@ impl Shares {
     }
 
     /// Returns the ledger that holds a request back, and for how long at least.
-    fn obstacle(&self, ledgers: &[Ledger; 2], ids: Ids, now: Instant) -> Option<(usize, u64, Duration)> {
-        tenants(ids).filter(|_| self.is_fair).find_map(|(kind, id)| match ledgers[kind].debt(id, now) {
-            Duration::ZERO if ledgers[kind].has_place(id, (kind == USERS).then_some(self.user_places)) => None,
-            debt => Some((kind, id, debt.max(PLACE_POLL))),
-        })
+    fn obstacle(
+        &self,
+        ledgers: &[Ledger; 2],
+        claim: Claim<'_>,
+        ids: Ids,
+        now: Instant,
+    ) -> Option<(usize, u64, Duration)> {
+        if !self.is_fair {
+            return None;
+        }
+        if let Some((kind, id, debt)) = debt(ledgers, ids, now) {
+            return Some((kind, id, debt.max(PLACE_POLL)));
+        }
+        let (kind, id) = tenants(ids).find_map(|(kind, id)| match ids[USERS] {
+            _ if ledgers[kind].has_place(id, (kind == USERS).then_some(self.user_places)) => None,
+            // Another user may have taken all places of the account.
+            Some(user) if kind == CALLERS && claim.is_confined() => {
+                (!(ledgers[USERS].is_idle(user) && ledgers[CALLERS].has_spare_place(id))).then_some((USERS, user))
+            }
+            _ => Some((kind, id)),
+        })?;
+        Some((kind, id, PLACE_POLL))
     }
 
     /// Waits for a request's turn.
@@ -124,9 +171,11 @@ impl Shares {
         let (ids, now) = (self.ids(claim), Instant::now());
         let (kind, id) = {
             let mut ledgers = self.ledgers.lock();
-            let has_queue =
-                |(kind, id): &(usize, u64)| ledgers[*kind].tenants.get(id).is_some_and(|tenant| tenant.waiting > 0);
-            let obstacle = || self.obstacle(&ledgers, ids, now).map(|(kind, id, _)| (kind, id));
+            let has_queue = |(kind, id): &(usize, u64)| {
+                ledgers[*kind].tenants.get(id).is_some_and(|tenant| tenant.waiting > 0)
+                    && (*kind == USERS || !claim.is_confined())
+            };
+            let obstacle = || self.obstacle(&ledgers, claim, ids, now).map(|(kind, id, _)| (kind, id));
             match tenants(ids).find(has_queue).or_else(obstacle) {
                 Some(tenant) => tenant,
                 None => return self.begin(&mut ledgers, claim, ids, policy, now),
@@ -156,7 +205,7 @@ impl Shares {
                 loop {
                     let pause = {
                         let (mut ledgers, now) = (self.ledgers.lock(), Instant::now());
-                        match self.obstacle(&ledgers, ids, now) {
+                        match self.obstacle(&ledgers, claim, ids, now) {
                             Some((of, _, pause)) if of == kind => pause,
                             // A user's debt must not hold up the caller's other users, nor a caller's debt the user's other callers.
                             Some((of, other, _)) => return ControlFlow::Continue((of, other)),
@@ -185,9 +234,9 @@ impl Shares {
 
     /// Whether a caller's next request would run at once.
     pub fn has_room(&self, caller: &Caller) -> bool {
-        caller
-            .share_id()
-            .is_none_or(|id| self.obstacle(&self.ledgers.lock(), [Some(id), None], Instant::now()).is_none())
+        let claim = Claim::of_caller(Some(caller), b"");
+        let ids = self.ids(claim);
+        ids == [None; 2] || self.obstacle(&self.ledgers.lock(), claim, ids, Instant::now()).is_none()
     }
 
     fn begin(
@@ -219,8 +268,13 @@ impl Shares {
             }
             tenant.allowances[REQUESTS].iter_mut().for_each(|(_, left)| left.take(1.0, now));
         }
+        let is_spare = claim.is_confined()
+            && matches!(ids, [Some(account), Some(user)] if ledgers[USERS].is_idle(user) && !ledgers[CALLERS].has_place(account, None));
+        if let (true, Some(account)) = (is_spare, ids[CALLERS]) {
+            ledgers[CALLERS].tenant(account, claim.user, now).spare_taken += 1;
+        }
         tenants(ids).for_each(|(kind, id)| ledgers[kind].begin(id, claim.user, now));
-        Ok(Running(self.clone(), ids))
+        Ok(Running { shares: self.clone(), ids, is_spare })
     }
 
     fn refuse(&self, claim: Claim<'_>, kind: usize, id: u64) -> Failure {
@@ -231,7 +285,7 @@ impl Shares {
             Some(caller) => caller.label(),
             None => format!("user {}", claim.user.escape_ascii()),
         };
-        let debt = ledgers[kind].debt(id, now);
+        let debt = debt(&ledgers, self.ids(claim), now).map_or(Duration::ZERO, |(_, _, debt)| debt);
         let why = match debt {
             Duration::ZERO => "has more requests under way than its share of this node".to_owned(),
             _ => format!(
@@ -245,10 +299,8 @@ impl Shares {
     /// Refuses a request whose tenant has run into debt while the request waited for its shard.
     pub(crate) fn check_debt(&self, claim: Claim<'_>) -> Result<(), Failure> {
         let (ids, now) = (self.ids(claim), Instant::now());
-        let ledgers = self.ledgers.lock();
-        let debtor = tenants(ids).find(|(kind, id)| self.is_fair && !ledgers[*kind].debt(*id, now).is_zero());
-        drop(ledgers);
-        debtor.map_or(Ok(()), |(kind, id)| Err(self.refuse(claim, kind, id)))
+        let debtor = debt(&self.ledgers.lock(), ids, now).filter(|_| self.is_fair);
+        debtor.map_or(Ok(()), |(kind, id, _)| Err(self.refuse(claim, kind, id)))
     }
 
     /// Runs users' code on this thread, and charges its processor time.
@@ -270,8 +322,13 @@ impl Shares {
     fn charge(&self, claim: Claim<'_>, cost: Duration, is_cpu: bool, began: Instant) {
         let (ids, now) = (self.ids(claim), Instant::now());
         let mut ledgers = self.ledgers.lock();
-        for (kind, id) in tenants(ids) {
-            ledgers[kind].charge((id, claim.user), cost, began, now);
+        // The user comes first, since the account needs to know its load.
+        for (kind, id) in tenants(ids).rev() {
+            let debt = ledgers[kind].charge((id, claim.user), cost, began, now);
+            if kind == CALLERS && !debt.is_zero() {
+                let user = ids[USERS].map(|user| (user, ledgers[USERS].load_s(user)));
+                ledgers[CALLERS].attribute(id, debt, user, now);
+            }
             if is_cpu {
                 let tenant = ledgers[kind].tenant(id, claim.user, now);
                 tenant.sums.cpu_s += cost.as_secs_f64();
@@ -307,8 +364,11 @@ impl Shares {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let (mut ledgers, now) = (self.0.ledgers.lock(), Instant::now());
-        tenants(self.1).for_each(|(kind, id)| ledgers[kind].end(id, now));
+        let (mut ledgers, now) = (self.shares.ledgers.lock(), Instant::now());
+        if let (true, Some(account)) = (self.is_spare, self.ids[CALLERS]) {
+            ledgers[CALLERS].tenant(account, b"", now).spare_taken -= 1;
+        }
+        tenants(self.ids).for_each(|(kind, id)| ledgers[kind].end(id, now));
     }
 }
 
@@ -341,5 +401,58 @@ mod tests {
         let mut waiting = Box::pin(shares.enter(of(b"ada"), &policy, now + Duration::from_secs(60)));
         assert!((&mut waiting).now_or_never().is_none());
         shares.enter(of(b"bob"), &policy, now + Duration::from_secs(60)).now_or_never().unwrap().map(drop).unwrap();
+    }
+
+    fn token(user: &str) -> Caller {
+        Caller { only_user: user.to_owned().into(), ..Caller::account("shop") }
+    }
+
+    /// Returns shares in which ten other accounts have a request running.
+    fn crowded() -> Arc<Shares> {
+        let (shares, now) = (Arc::new(Shares::new(true, 100)), Instant::now());
+        let mut ledgers = shares.ledgers.lock();
+        (1..=10).for_each(|id| ledgers[CALLERS].begin(id, b"", now));
+        for _ in 0..1000 {
+            ledgers[CALLERS].begin(11, b"", now);
+            ledgers[CALLERS].end(11, now);
+        }
+        drop(ledgers);
+        shares
+    }
+
+    fn runs_slowly(shares: &Shares, user: &str) {
+        shares.charge(Claim::of_caller(Some(&token(user)), b""), Duration::from_secs(10), true, Instant::now());
+    }
+
+    #[tokio::test]
+    async fn an_accounts_debt_is_paid_by_the_user_who_caused_it() {
+        let (shares, policy, ada, bob) = (crowded(), Policy::default(), token("ada"), token("bob"));
+        runs_slowly(&shares, "ada");
+        let enter = |caller| {
+            shares.enter(Claim::of_caller(Some(caller), b""), &policy, Instant::now() + Duration::from_secs(600))
+        };
+        let mut waiting = Box::pin(enter(&ada));
+        assert!((&mut waiting).now_or_never().is_none());
+        assert!(enter(&bob).now_or_never().unwrap().is_ok());
+        assert!(shares.has_room(&bob) && !shares.has_room(&ada) && !shares.has_room(&Caller::account("shop")));
+    }
+
+    #[tokio::test]
+    async fn many_users_give_an_account_no_larger_share() {
+        let shares = crowded();
+        (0..10).for_each(|user| runs_slowly(&shares, &format!("user{user}")));
+        assert!(!shares.has_room(&token("fresh")));
+    }
+
+    #[tokio::test]
+    async fn one_user_does_not_take_the_last_places_of_its_account() {
+        let (shares, policy) = (crowded(), Policy::default());
+        let enter = |user: &str| shares.enter_now(Claim::of_caller(Some(&token(user)), b""), &policy).unwrap();
+        let _ada: Vec<_> = (0..20).map(|_| enter("ada")).collect();
+        assert!(!shares.has_room(&token("ada")) && shares.has_room(&token("bob")));
+        let others: Vec<_> = (0..8).map(|user| enter(&format!("user{user}"))).collect();
+        assert!(!shares.has_room(&token("bob")), "the spare places are bounded");
+        drop(others);
+        assert!(shares.has_room(&token("bob")));
     }
 }
