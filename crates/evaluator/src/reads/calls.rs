@@ -55,6 +55,7 @@ impl ReadCalls {
         self.context.governor.admit_arriving(&self.context.catalog, shard, &request)?;
         let (shard_id, limits) = (shard.id(), self.context.limits);
         let (clock, shares) = (shard.clock().clone(), self.context.shares.clone());
+        let key = request.key.clone();
         let read = move |Reader { runner, sql }: &mut Reader, view: &SnapshotView<'_>| {
             runner.serve(shard_id);
             let stored = ShardHead::load(view)?;
@@ -75,7 +76,7 @@ impl ReadCalls {
             let relies_on_clock = !is_final && transaction.expiry().latest_ms() > stored.clock_ms;
             Ok(Timed { answer, relies_on_clock })
         };
-        self.pool.run(shard, deadline, || Ok(self.reader()), read).await
+        self.pool.run(shard, routing_key(&key), deadline, || Ok(self.reader()), read).await
     }
 
     fn reader(&self) -> Reader {

@@ -50,12 +50,13 @@ impl SqlReads {
     pub(crate) async fn run(
         &self,
         shard: &Shard,
-        query: Query,
+        query: &Query,
         deadline: Instant,
     ) -> Result<query_result::Kind, Failure> {
         let (catalog, clock) = (self.catalog.clone(), shard.clock().clone());
         let (limits, shares) = (self.limits, self.shares.clone());
         let make = || Ok(Reader { databases: Databases::new(limits)?, meters: SqlMeters::new(Owner::Queries) });
+        let (user, query) = (Claim::of_query(query).user(), query.clone());
         let read = move |reader: &mut Reader, view: &SnapshotView<'_>| {
             let claim = Claim::of_query(&query);
             shares.check_debt(claim)?;
@@ -67,7 +68,7 @@ impl SqlReads {
             reader.meters.follow(&reader.databases);
             outcome
         };
-        self.pool.run(shard, deadline, make, read).await
+        self.pool.run(shard, user, deadline, make, read).await
     }
 }
 

@@ -2,23 +2,56 @@
 //! consistent snapshot of its shard's state.
 
 use cirrus_machine::threads;
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use tokio::time::Instant;
 
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Shard, SnapshotView};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Number of concurrent reads for each core. With two, another read can use the core while one waits for the disk.
 const READS_PER_CORE: usize = 2;
+
+/// The places of a pool. Anybody may take the first half of them. Beyond that, each user gets one at a time, so that no user takes all.
+struct Places {
+    all: Arc<Semaphore>,
+    reserved: usize,
+    /// For each user with a read that waits for a reserved place or has one, the right to it.
+    users: Mutex<BTreeMap<Vec<u8>, Weak<Semaphore>>>,
+}
+
+impl Places {
+    fn new(count: usize) -> Self {
+        Places { all: Arc::new(Semaphore::new(count)), reserved: count / 2, users: Mutex::default() }
+    }
+
+    async fn take(&self, user: &[u8]) -> Result<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>), Failure> {
+        let mut right = None;
+        if self.all.available_permits() <= self.reserved {
+            right = Some(self.right_of(user).acquire_owned().await.map_err(Failure::internal)?);
+        }
+        Ok((self.all.clone().acquire_owned().await.map_err(Failure::internal)?, right))
+    }
+
+    fn right_of(&self, user: &[u8]) -> Arc<Semaphore> {
+        let mut users = self.users.lock();
+        users.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
+            users.retain(|_, right| right.strong_count() > 0);
+            let right = Arc::new(Semaphore::new(1));
+            users.insert(user.to_vec(), Arc::downgrade(&right));
+            right
+        })
+    }
+}
 
 /// Limits the concurrent reads of one kind. Keeps the objects that they need (`T`), for example Luau runtimes, so that later reads can
 /// reuse them.
 pub(crate) struct ReadPool<T> {
     /// The name for this kind of read in messages, for example "call".
     what: &'static str,
-    places: Arc<Semaphore>,
+    places: Places,
     /// The objects that no read is using. There are never more than the maximum number of concurrent reads.
     idle: Arc<Mutex<Vec<T>>>,
 }
@@ -26,7 +59,7 @@ pub(crate) struct ReadPool<T> {
 impl<T: Send + 'static> ReadPool<T> {
     pub(crate) fn new(what: &'static str) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        ReadPool { what, places: Arc::new(Semaphore::new(cores * READS_PER_CORE)), idle: Arc::default() }
+        ReadPool { what, places: Places::new(cores.max(2) * READS_PER_CORE), idle: Arc::default() }
     }
 
     /// Reads this node's newest state. Uses an idle `T`, or creates one with `make` if none is idle. Waits for its turn until the deadline.
@@ -36,6 +69,7 @@ impl<T: Send + 'static> ReadPool<T> {
     pub(crate) async fn run<R: Send + 'static>(
         &self,
         shard: &Shard,
+        user: &[u8],
         deadline: Instant,
         make: impl FnOnce() -> Result<T, Failure>,
         read: impl FnOnce(&mut T, &SnapshotView<'_>) -> Result<R, Failure> + Send + 'static,
@@ -45,8 +79,8 @@ impl<T: Send + 'static> ReadPool<T> {
             let problem = format!("the deadline passed while the {what} waited for its turn");
             Failure::new(Reason::DeadlineExceeded, problem)
         };
-        let waiting = tokio::time::timeout_at(deadline, self.places.clone().acquire_owned());
-        let place = waiting.await.map_err(|_| late())?.map_err(Failure::internal)?;
+        let waiting = tokio::time::timeout_at(deadline, self.places.take(user));
+        let place = waiting.await.map_err(|_| late())??;
         let kept = self.idle.lock().pop();
         let mut tool = kept.map_or_else(make, Ok)?;
         let (state, idle) = (shard.state().clone(), self.idle.clone());
@@ -59,5 +93,20 @@ impl<T: Send + 'static> ReadPool<T> {
             outcome
         });
         answered.await.map_err(|error| Failure::internal(format!("a {what}: {error}")))?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn one_user_does_not_take_all_places() {
+        let places = Places::new(4);
+        let ada: Vec<_> = (0..10).filter_map(|_| places.take(b"ada").now_or_never()).collect();
+        assert_eq!(ada.len(), 3);
+        assert!(places.take(b"bob").now_or_never().is_some());
     }
 }

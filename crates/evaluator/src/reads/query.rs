@@ -84,7 +84,7 @@ impl Reader {
                 Ok(Timed { answer, relies_on_clock })
             }
             Some(Kind::SqlQuery(_) | Kind::SqlDescribe(_) | Kind::SqlList(_)) if shard.id() != CATALOG_SHARD => {
-                let kind = self.databases.run(shard, query.clone(), deadline).await?;
+                let kind = self.databases.run(shard, query, deadline).await?;
                 Ok(Timed { answer: Ok(QueryResult { kind: Some(kind) }), relies_on_clock: false })
             }
             _ => self.read_state(shard, query, time, deadline).await,
@@ -116,9 +116,10 @@ impl Reader {
                 return Ok(timed);
             }
         }
+        let user = Claim::of_query(query).user();
         let (shard_id, query, limits) = (shard.id(), query.clone(), self.limits);
         let read = move |(): &mut (), view: &SnapshotView<'_>| Ok(read(shard_id, view, &query, &limits));
-        self.disk.run(shard, deadline, || Ok(()), read).await
+        self.disk.run(shard, user, deadline, || Ok(()), read).await
     }
 }
 
