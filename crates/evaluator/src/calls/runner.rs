@@ -274,7 +274,7 @@ impl CallRunner {
             patience: (thread == ThreadKind::Shared).then_some(SHARED_TIME),
         };
         let began = Instant::now();
-        let permit = self.governor.begin(chosen.found.called(function), began)?;
+        let permit = self.governor.begin(chosen.found.called(function, &request.key), began)?;
         let mut databases = CallDatabases::new(sql);
         let outcome = self.runtime.call(invocation, transaction, scope, Some(&mut databases));
         let (took, cpu) = (began.elapsed(), self.runtime.cpu_of_last_call());

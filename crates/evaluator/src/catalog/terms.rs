@@ -8,6 +8,8 @@ pub(crate) struct Called<'a> {
     pub(crate) library: &'a str,
     pub(crate) version: u64,
     pub(crate) function: &'a str,
+    /// The user of the call's key.
+    pub(crate) user: &'a [u8],
     pub(crate) terms: Terms,
 }
 

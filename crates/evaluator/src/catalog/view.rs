@@ -46,10 +46,16 @@ pub(crate) struct Found {
 impl Found {
     /// Describes the called function for the governor. Functions that the library does not export share one name, since clients could make
     /// up any number of names.
-    pub(crate) fn called<'a>(&'a self, function: &'a str) -> Called<'a> {
+    pub(crate) fn called<'a>(&'a self, function: &'a str, key: &'a [u8]) -> Called<'a> {
         let source = &self.runnable.source;
         let function = if self.runnable.exports(function) { function } else { "other" };
-        Called { library: &source.name, version: source.version, function, terms: self.terms }
+        Called {
+            library: &source.name,
+            version: source.version,
+            function,
+            user: cirrus_proto::routing::routing_key(key),
+            terms: self.terms,
+        }
     }
 }
 

@@ -32,7 +32,7 @@ impl Governor {
         // that index.
         let Ok(head) = ShardHead::load(&shard.view()) else { return Ok(()) };
         match catalog.runnable(&procedure, &request.key, head.catalog_index, Duration::ZERO) {
-            Ok(found) => self.admit(&found.called(procedure.function), now),
+            Ok(found) => self.admit(&found.called(procedure.function, &request.key), now),
             Err(_) => Ok(()),
         }
     }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::breaker::{Breaker, Change, Ended, Pass, Suspension, SuspensionSettings};
+use super::breaker::{Change, Ended, Suspension, SuspensionSettings};
+use super::procedure::{Breakers, Passes};
 use crate::catalog::{Called, Terms};
 use crate::token_bucket::TokenBucket;
 
@@ -25,7 +26,7 @@ pub(super) struct Library {
 struct Procedure {
     version: u64,
     function: String,
-    breaker: Breaker,
+    breaker: Breakers,
 }
 
 /// The reason why a call may not run.
@@ -67,17 +68,17 @@ impl Library {
     /// Whether an arriving call may go on to its shard. The limit on concurrent calls is checked only when the call begins.
     pub(super) fn admit(&mut self, called: &Called<'_>, now: Instant) -> Result<(), Refusal> {
         self.check_cpu(now)?;
-        self.procedure(called).map_or(Ok(()), |one| one.breaker.admit(now)).map_err(Refusal::Suspended)
+        self.procedure(called).map_or(Ok(()), |one| one.breaker.admit(called.user, now)).map_err(Refusal::Suspended)
     }
 
     /// Whether a call may begin. If so, call [`Library::end`] afterwards.
-    pub(super) fn begin(&mut self, called: &Called<'_>, now: Instant) -> Result<Pass, Refusal> {
+    pub(super) fn begin(&mut self, called: &Called<'_>, now: Instant) -> Result<Passes, Refusal> {
         let limit = self.terms.concurrency;
         if limit > 0 && self.running >= limit {
             return Err(Refusal::Busy { limit });
         }
         self.check_cpu(now)?;
-        let pass = self.procedure(called).map_or(Ok(Pass::Ordinary), |one| one.breaker.begin(now));
+        let pass = self.procedure(called).map_or(Ok(Passes::ORDINARY), |one| one.breaker.begin(called.user, now));
         let pass = pass.map_err(Refusal::Suspended)?;
         self.running += 1;
         Ok(pass)
@@ -107,7 +108,7 @@ impl Library {
     pub(super) fn end(
         &mut self,
         called: &Called<'_>,
-        pass: Pass,
+        pass: Passes,
         ended: Ended,
         settings: SuspensionSettings,
         now: Instant,
@@ -115,13 +116,13 @@ impl Library {
         let place = match self.place(called) {
             Some(place) => place,
             None if ended == Ended::Killed && self.procedures.len() < PROCEDURES_MAX => {
-                let (function, breaker) = (called.function.to_owned(), Breaker::new(settings));
+                let (function, breaker) = (called.function.to_owned(), Breakers::new(settings));
                 self.procedures.push(Procedure { version: called.version, function, breaker });
                 self.procedures.len() - 1
             }
             None => return Change::None,
         };
-        let change = self.procedures[place].breaker.end(pass, ended, now);
+        let change = self.procedures[place].breaker.end(called.user, pass, ended, now);
         if self.procedures[place].breaker.is_idle(now) {
             self.procedures.swap_remove(place);
         }

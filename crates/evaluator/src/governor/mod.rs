@@ -1,5 +1,5 @@
 //! Decides which calls a node runs. These rules apply in addition to the limits on each single call:
-//! - A procedure whose calls are killed repeatedly is suspended for a while ([`breaker`]).
+//! - A procedure whose calls are killed repeatedly is suspended for a while ([`breaker`]), at first only for one user ([`procedure`]).
 //! - Calls to a library can be limited in number and in CPU time ([`token_bucket`](crate::token_bucket)).
 //!
 //! A call that runs out of time blocks its shard until it is killed. Therefore calls beyond these limits are already refused when they
@@ -13,6 +13,7 @@
 mod admission;
 mod breaker;
 mod library;
+mod procedure;
 mod refusal;
 
 use std::collections::HashMap;
@@ -26,8 +27,9 @@ use cirrus_proto::{Failure, Reason};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::breaker::{Change, Ended, Pass};
+use self::breaker::{Change, Ended};
 use self::library::{Library, PROCEDURES_MAX, Refusal};
+use self::procedure::Passes;
 use crate::call_metrics::KnownProcedures;
 use crate::catalog::Called;
 
@@ -53,7 +55,7 @@ pub(crate) struct Permit<'a> {
     governor: &'a Governor,
     called: Called<'a>,
     /// Whether this is an ordinary call or a probe. `None` if the library was not tracked when the call began.
-    pass: Option<Pass>,
+    pass: Option<Passes>,
     ended: bool,
 }
 
@@ -112,7 +114,7 @@ impl Governor {
         })
     }
 
-    fn end(&self, called: &Called<'_>, pass: Option<Pass>, ended: Ended, cpu: Duration, now: Instant) {
+    fn end(&self, called: &Called<'_>, pass: Option<Passes>, ended: Ended, cpu: Duration, now: Instant) {
         let killed = ended == Ended::Killed && self.settings.kills > 0;
         if !killed && self.engaged.load(Ordering::Relaxed) == 0 {
             return;
@@ -134,7 +136,7 @@ impl Governor {
         }
         let change = match ended {
             Ended::Killed if !killed => Change::None,
-            _ => library.end(called, pass.unwrap_or(Pass::Ordinary), ended, self.settings, now),
+            _ => library.end(called, pass.unwrap_or(Passes::ORDINARY), ended, self.settings, now),
         };
         if library.is_carefree() {
             libraries.remove(called.library);

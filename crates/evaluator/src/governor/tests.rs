@@ -16,7 +16,7 @@ fn governor() -> Governor {
 }
 
 fn called<'a>(library: &'a str, version: u64, function: &'a str) -> Called<'a> {
-    Called { library, version, function, terms: UNLIMITED }
+    Called { library, version, function, user: b"ada", terms: UNLIMITED }
 }
 
 fn outcome() -> CallOutcome {
@@ -57,6 +57,23 @@ fn only_what_was_killed_for_its_limits_is_suspended_and_only_itself() {
         }
         assert_eq!(governor.suspects("lib", now), suspends, "{reason:?}: nothing is kept of what is well");
     }
+}
+
+#[test]
+fn one_user_suspends_a_procedure_for_itself_and_many_for_everybody() {
+    let (governor, now) = (governor(), Instant::now());
+    let call = |user: &str, reason, now| {
+        run(&governor, Called { user: user.as_bytes(), ..called("lib", 1, "f") }, reason, now)
+    };
+    let killed = Some(Reason::CallTimeout);
+    assert_eq!((call("ada", killed, now), call("ada", killed, now)), (Ok(()), Ok(())));
+    assert!(call("ada", None, now).is_err());
+    assert_eq!(call("bob", None, now), Ok(()));
+    let later = now + Duration::from_secs(10);
+    assert_eq!(call("ada", killed, later), Ok(()), "her probe");
+    assert_eq!(call("bob", None, later), Ok(()));
+    assert_eq!(call("eve", killed, later), Ok(()));
+    assert_eq!(call("bob", None, later).unwrap_err().reason, Reason::ProcedureSuspended);
 }
 
 #[test]
