@@ -29,6 +29,7 @@
 //! Next, read `cirrus-evaluator`, which this crate calls through the trait [`Evaluator`], and then `cirrus-storage`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+mod errors;
 mod health;
 mod node;
 mod raft;
@@ -39,12 +40,12 @@ mod state_view;
 mod timing;
 mod transport;
 
+pub use errors::Malformed;
 pub use health::clock::{NodeClock, ShardClock, wall_clock};
 pub use health::connectivity::Connectivity;
 pub use health::disk_health::DiskHealth;
 pub use health::disk_space::ReadDiskUsage;
 pub use node::{Incarnation, Node};
-pub use raft::convert::Malformed;
 pub use replication::{MakeEvaluator, Replication, ReplicationConfig, WantedReplica};
 pub use shard::evaluation::is_final;
 pub use shard::evaluator::{Evaluated, Evaluator, Stopped, ThreadKind};

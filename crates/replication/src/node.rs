@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use cirrus_proto::internal::v1 as pb;
 
-use crate::raft::convert::Malformed;
+use crate::errors::Malformed;
 
 /// Identifies a node's data directory. It is created together with the directory, so a node that lost its data gets a new incarnation.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::shard::leader_contact::Patience;
-
 /// How long a leader may be silent before it counts as gone, as a multiple of the maximum election timeout. A new leader is elected within
 /// two of these timeouts, or within four if the votes were split twice.
 const SILENT_ELECTIONS: u64 = 5;
@@ -57,9 +55,18 @@ impl Default for Timing {
     }
 }
 
+/// Limits on the silence of a leader.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SilenceLimits {
+    /// How long a leader may be silent before it counts as gone. This is longer than an election takes.
+    pub(crate) silence_max: Duration,
+    /// How often to check whether a silent leader has been heard from again.
+    pub(crate) listen_interval: Duration,
+}
+
 impl Timing {
-    pub(crate) fn patience(&self) -> Patience {
-        Patience {
+    pub(crate) fn silence_limits(&self) -> SilenceLimits {
+        SilenceLimits {
             silence_max: Duration::from_millis(self.election_max_ms.saturating_mul(SILENT_ELECTIONS)),
             listen_interval: Duration::from_millis((self.heartbeat_ms / 2).max(1)),
         }

@@ -276,9 +276,10 @@ mod tests {
 
     #[test]
     fn leadership_goes_to_the_voter_with_the_fewest_broken_links_and_stays_there() {
-        let step = |voters: &[u64], broken: &[(u64, u64)], mended: &[(u64, u64)]| {
-            let (broken, mended) = (broken.iter().copied().collect(), mended.iter().copied().collect());
-            let around = Surroundings { links: Connectivity { broken, mended, ..Default::default() }, ..without(&[]) };
+        let step = |voters: &[u64], broken: &[(u64, u64)], repaired: &[(u64, u64)]| {
+            let (broken, repaired) = (broken.iter().copied().collect(), repaired.iter().copied().collect());
+            let around =
+                Surroundings { links: Connectivity { broken, repaired, ..Default::default() }, ..without(&[]) };
             next_step(3, &report(&[1, 2, 3], &[]), &goal(voters), &around)
         };
         assert_eq!(step(&[1, 2, 3], &[(1, 2)], &[]), Some(Step::Resign(3)));

@@ -31,7 +31,7 @@ const FRESH_MAX: Duration = Duration::from_secs(5);
 /// A reading that took longer than this is too inaccurate to use.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 /// The same for the first reading of a node's clock. A rough reading is better than none: this node's clock may be wrong by days.
-const FIRST_ROUND_TRIP_MAX: Duration = crate::transport::link::CONNECT_TIMEOUT;
+const FIRST_ROUND_TRIP_MAX: Duration = crate::transport::timeouts::CONNECT_TIMEOUT;
 /// How often to log that the system clock is wrong.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 

@@ -8,7 +8,7 @@ pub struct Connectivity {
     /// The links that are broken now.
     pub broken: BTreeSet<(u64, u64)>,
     /// The links that were broken a short time ago, and may break again.
-    pub mended: BTreeSet<(u64, u64)>,
+    pub repaired: BTreeSet<(u64, u64)>,
     /// Other nodes' links to the nodes with which this one has a broken link, unless they are known to have worked since. They may be
     /// broken, too, and only not reported yet.
     pub unproven: BTreeSet<(u64, u64)>,
@@ -20,9 +20,9 @@ impl Connectivity {
         other_ends(&self.broken, node_id).collect()
     }
 
-    /// The same, including the links that were mended only recently.
+    /// The same, including the links that were repaired only recently.
     pub fn recently_cut_off_from(&self, node_id: u64) -> BTreeSet<u64> {
-        other_ends(&self.broken, node_id).chain(other_ends(&self.mended, node_id)).collect()
+        other_ends(&self.broken, node_id).chain(other_ends(&self.repaired, node_id)).collect()
     }
 
     /// The same, including the links that may be broken.

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::health::connectivity::Connectivity;
 use crate::transport::backoff::Backoff;
-use crate::transport::link::SILENCE_MAX;
+use crate::transport::timeouts::SILENCE_MAX;
 
 /// A working link carries a ping every second, so it is not silent for this long.
 const PING_GAP_MAX: Duration = Duration::from_millis(1500);
@@ -213,10 +213,10 @@ impl Contacts {
 
     pub(crate) fn connectivity(&self, now: Instant) -> Connectivity {
         let mut found = Connectivity::default();
-        let mut add = |one: u64, other: u64, (outgoing, incoming): (bool, bool), is_mended: bool| {
+        let mut add = |one: u64, other: u64, (outgoing, incoming): (bool, bool), is_repaired: bool| {
             found.broken.extend(outgoing.then_some((one, other)));
             found.broken.extend(incoming.then_some((other, one)));
-            found.mended.extend(is_mended.then_some((one, other)));
+            found.repaired.extend(is_repaired.then_some((one, other)));
         };
         let running = || self.nodes.iter().filter(|(_, contact)| contact.runs(now));
         for (&node_id, contact) in running() {
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_go_around_a_broken_link_which_is_trusted_later_each_time_it_is_mended() {
+    fn calls_go_around_a_broken_link_which_is_trusted_later_each_time_it_is_repaired() {
         let mut mesh = Mesh::new(&[], 0);
         for probation_tenths in [80, 160, 320] {
             mesh.run(60, |from, to| from + to == 3, |_| ());

@@ -4,4 +4,5 @@ pub(crate) mod clock;
 pub(crate) mod connectivity;
 pub(crate) mod contacts;
 pub(crate) mod disk_health;
+pub(crate) mod disk_reports;
 pub(crate) mod disk_space;

@@ -1,36 +1,16 @@
 //! Converts between openraft's types and our own protobuf messages. Only the latter are sent to other nodes or stored on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1 as pb;
 use prost::Message as _;
 
+use crate::errors::Malformed;
 use crate::node::Node;
 use crate::raft::types::{
     AppendRequest, Entry, LogId, Payload, ProposalBytes, StoredMembership, StreamAppendResult, Vote,
 };
-
-/// The error for a message with a missing or invalid part.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("malformed {message}: {problem}")]
-pub struct Malformed {
-    message: &'static str,
-    problem: String,
-}
-
-impl Malformed {
-    pub(crate) fn new(message: &'static str, problem: impl fmt::Display) -> Self {
-        Malformed { message, problem: problem.to_string() }
-    }
-}
-
-impl From<Malformed> for std::io::Error {
-    fn from(error: Malformed) -> Self {
-        std::io::Error::new(std::io::ErrorKind::InvalidData, error)
-    }
-}
 
 /// Maximum term and index to accept from other nodes. Larger ones are refused, so that adding to them cannot overflow.
 const NUMBER_MAX: u64 = u64::MAX >> 2;

@@ -19,10 +19,10 @@ use openraft::errors::{LinearizableReadError, RaftError};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::errors::{no_quorum, not_leader};
 use crate::raft::applied_index::AppliedIndex;
-use crate::raft::types::Group;
-use crate::shard::executor::not_leader;
-use crate::shard::read_index::{is_quorum, no_quorum};
+use crate::raft::group::Group;
+use crate::raft::quorum::is_quorum;
 
 /// The length of the lease. It is no setting, since reads would be stale if two nodes differed in it.
 const LENGTH: Duration = Duration::from_millis(150);

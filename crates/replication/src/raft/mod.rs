@@ -6,11 +6,15 @@ pub(crate) mod append_window;
 pub(crate) mod applied_index;
 pub(crate) mod completions;
 pub(crate) mod convert;
+pub(crate) mod group;
 pub(crate) mod lease;
 pub(crate) mod log;
 pub(crate) mod network;
 pub(crate) mod positions;
+pub(crate) mod quorum;
+pub(crate) mod replica_ids;
 pub(crate) mod splits;
+pub(crate) mod state_hash;
 pub(crate) mod state_machine;
 #[cfg(test)]
 mod storage_suite;

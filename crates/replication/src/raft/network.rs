@@ -24,8 +24,8 @@ use crate::raft::convert::{
     append_result_from_pb, append_to_pb, log_id_from_pb, log_id_to_pb, required_vote, vote_to_pb,
 };
 use crate::raft::lease::Lease;
+use crate::raft::replica_ids::added_at;
 use crate::raft::types::{AppendRequest, StreamAppendResult, TypeConfig, Vote};
-use crate::shard::membership::added_at;
 use crate::snapshot::budget::TransferBudget;
 use crate::snapshot::followers::Followers;
 use crate::snapshot::source::SnapshotSource;

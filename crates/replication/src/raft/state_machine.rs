@@ -22,13 +22,14 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapsh
 use prost::Message as _;
 use tokio::task::JoinHandle;
 
+use crate::errors::Malformed;
 use crate::raft::applied_index::AppliedIndex;
-use crate::raft::convert::{Malformed, log_id_from_pb, log_id_to_pb, membership_to_pb, stored_membership_from_pb};
+use crate::raft::convert::{log_id_from_pb, log_id_to_pb, membership_to_pb, stored_membership_from_pb};
 use crate::raft::log::into_io;
 use crate::raft::positions::Positions;
 use crate::raft::splits::Splits;
+use crate::raft::state_hash::ApplyStops;
 use crate::raft::types::{ApplyOutcome, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::shard::state_hash::ApplyStops;
 use crate::snapshot::source::{CurrentSnapshot, OwnState, SnapshotBuilder, SnapshotSource};
 use crate::state_view::StateView;
 

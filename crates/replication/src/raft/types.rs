@@ -94,8 +94,6 @@ impl<T> Drop for Completion<T> {
     }
 }
 
-/// openraft's handle for one group.
-pub(crate) type Group = openraft::Raft<TypeConfig, crate::raft::state_machine::StateMachine>;
 pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 pub(crate) type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
 pub(crate) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;

@@ -2,8 +2,6 @@
 
 use cirrus_machine::threads;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::Instant;
 
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{ShardState, StorageError};
@@ -11,16 +9,13 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
 use super::split::prepare_log;
-use super::{Replication, WantedReplica, supervise};
+use super::supervisor::supervise;
+use super::{Replication, WantedReplica};
 use crate::raft::lease::Lease;
 use crate::raft::log::until_durable;
 use crate::raft::splits::Splits;
 use crate::shard::Shard;
 use crate::transport::link::Target;
-
-/// How long reads may continue on a replica that is being replaced.
-const RETIRED_WITHIN: Duration = Duration::from_secs(10);
-const RETIRED_PAUSE: Duration = Duration::from_millis(10);
 
 impl Replication {
     /// Starts a shard's replica from disk. Returns `None` if there is none, or if its data is unusable. In the latter case,
@@ -29,7 +24,7 @@ impl Replication {
     /// # Errors
     /// INTERNAL if the group cannot be started.
     pub async fn start_shard(self: &Arc<Self>, shard_id: u32) -> Result<Option<Arc<Shard>>, Failure> {
-        let _one_at_a_time = self.lock_replica(shard_id).await;
+        let _one_at_a_time = self.files.lock_replica(shard_id).await;
         if let Some(shard) = self.shard(shard_id) {
             return Ok(Some(shard));
         }
@@ -42,7 +37,7 @@ impl Replication {
         }
         if self.context.log.is_removed(shard_id) {
             // A crash may have interrupted the removal.
-            return self.remove_state(shard_id).await.map(|()| None);
+            return self.files.remove_state(shard_id).await.map(|()| None);
         }
         match self.open_state(Target { shard_id, replica_id }).await? {
             Some(state) => self.run_shard(shard_id, state).await.map(Some),
@@ -58,7 +53,7 @@ impl Replication {
     /// that of the shard's last replica on this node.
     pub async fn begin_replica(self: &Arc<Self>, wanted: WantedReplica) -> Result<Arc<Shard>, Failure> {
         let WantedReplica(target @ Target { shard_id, replica_id }) = wanted;
-        let _one_at_a_time = self.lock_replica(shard_id).await;
+        let _one_at_a_time = self.files.lock_replica(shard_id).await;
         if let Some(why) = self.outdated() {
             return Err(Failure::new(Reason::NodeConflict, why));
         }
@@ -68,7 +63,7 @@ impl Replication {
             }
             self.retire(shard).await;
         }
-        self.close_retired(shard_id).await?;
+        self.files.close_retired(shard_id).await?;
         let log = self.context.log.shard(shard_id);
         // The log refuses to begin a removed replica again.
         if log.replica_id() != replica_id || self.context.log.is_removed(shard_id) {
@@ -82,30 +77,13 @@ impl Replication {
         }
     }
 
-    /// Stops a replica permanently. Its state stays open until [`Replication::close_retired`] succeeds.
+    /// Stops a replica permanently. Its state stays open until `ReplicaFiles::close_retired` succeeds.
     pub(super) async fn retire(&self, shard: Arc<Shard>) {
         let (shard_id, replica_id) = (shard.id(), shard.replica_id());
         tracing::info!(shard = shard_id, replica = replica_id, "stops a replica that the shard no longer uses");
         self.groups.set_lost(Target { shard_id, replica_id }, "the shard no longer uses this replica".to_owned());
-        self.retired.lock().insert(shard_id, shard.state().clone());
+        self.files.retire(shard_id, shard.state().clone());
         shard.stop().await;
-    }
-
-    /// Waits for the last reader of a retired replica, if there is one, and closes its files. Only then may they be deleted or replaced.
-    pub(super) async fn close_retired(&self, shard_id: u32) -> Result<(), Failure> {
-        let deadline = Instant::now() + RETIRED_WITHIN;
-        loop {
-            let Some(state) = self.retired.lock().remove(&shard_id) else { return Ok(()) };
-            match Arc::try_unwrap(state) {
-                // Closing flushes the state. It must not hold up this thread, nor go on elsewhere while the files are deleted.
-                Ok(state) => return threads::spawn_blocking(move || drop(state)).await.map_err(Failure::internal),
-                Err(shared) => self.retired.lock().insert(shard_id, shared),
-            };
-            if Instant::now() > deadline {
-                return Err(Failure::internal(format!("shard {shard_id}: the stopped replica is still being read")));
-            }
-            tokio::time::sleep(RETIRED_PAUSE).await;
-        }
     }
 
     /// Opens a replica's state. Returns `None` if its data is damaged or missing, which means that the replica is lost.
@@ -116,8 +94,8 @@ impl Replication {
         let Target { shard_id, replica_id } = target;
         let bounds = self.context.log.shard(shard_id).state();
         let begins = bounds.last.is_none();
-        let directory = self.state_of(shard_id);
-        let resources = self.resources.clone();
+        let directory = self.files.state_of(shard_id);
+        let resources = self.files.resources().clone();
         let opening = threads::spawn_blocking(move || {
             let opened = ShardState::open_replica(&directory, replica_id, begins, &resources);
             opened.map_err(|error| (format!("{}: {error}", directory.display()), error))
@@ -145,7 +123,7 @@ impl Replication {
     /// Starts a failed group again. openraft treats everything that it finds in the log as durable, so this first waits until the disk has
     /// what the failed group queued. Does nothing if the replica was removed or replaced in the meantime.
     pub(super) async fn restart_shard(self: &Arc<Self>, shard_id: u32, state: Arc<ShardState>) -> Result<(), Failure> {
-        let _one_at_a_time = self.lock_replica(shard_id).await;
+        let _one_at_a_time = self.files.lock_replica(shard_id).await;
         if !self.shard(shard_id).is_some_and(|failed| Arc::ptr_eq(failed.state(), &state)) {
             return Ok(());
         }
@@ -173,7 +151,7 @@ impl Replication {
             }
             let make = self.make_evaluator.clone();
             let make_evaluator = Arc::new(move || make(shard_id));
-            let snapshots = self.snapshots_of(shard_id);
+            let snapshots = self.files.snapshots_of(shard_id);
             let is_new = prepare_log(&self.context.log.shard(shard_id), &state).await.map_err(Failure::internal)?;
             let (lease, splits) = (Lease::new(is_new), Splits::new(self.children_of(shard_id)));
             let shard = Shard::start(&self.context, shard_id, state, snapshots, make_evaluator, lease, splits).await?;

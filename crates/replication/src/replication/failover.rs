@@ -21,7 +21,7 @@ use crate::shard::Shard;
 use crate::transport::peers::Peers;
 
 /// The time that a follower gets to win its election, apart from round trips. It covers the fsyncs of the votes.
-const TURN: Duration = Duration::from_millis(50);
+const ELECTION_INTERVAL: Duration = Duration::from_millis(50);
 /// How many turns each follower gets. After that, openraft's timeouts take over.
 const ROUNDS: u32 = 4;
 
@@ -59,9 +59,9 @@ async fn stand_for_election(shard: Arc<Shard>, ended_node_id: u64) -> Result<(),
     let _ = group.handle_transfer_leader(TransferLeaderRequest::new(vote, 0, None)).await?;
     shard.lease().until_expired().await;
     let round_trip = candidates.iter().filter_map(|id| links.peers().round_trip(*id)).max().unwrap_or_default();
-    let turn = TURN + 2 * round_trip;
+    let interval = ELECTION_INTERVAL + 2 * round_trip;
     // The order depends on the shard, which spreads the new leaders over the nodes.
-    tokio::time::sleep(turn * ((position + shard.id() as usize) % candidates.len()) as u32).await;
+    tokio::time::sleep(interval * ((position + shard.id() as usize) % candidates.len()) as u32).await;
     for _ in 0..ROUNDS {
         if shard.term() != report.term || shard.has_resigned() {
             break;
@@ -69,7 +69,7 @@ async fn stand_for_election(shard: Arc<Shard>, ended_node_id: u64) -> Result<(),
         metrics::counter!("cirrus_early_elections_total").increment(1);
         let with_pre_vote = true;
         group.trigger().elect(with_pre_vote).await?;
-        tokio::time::sleep(turn * candidates.len() as u32).await;
+        tokio::time::sleep(interval * candidates.len() as u32).await;
     }
     Ok(())
 }

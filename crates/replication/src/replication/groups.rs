@@ -9,7 +9,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::replication::WantedReplica;
+use crate::raft::replica_ids::founding_replica;
 use crate::shard::Shard;
 use crate::shard::read_index::LedShard;
 use crate::transport::link::Target;
@@ -38,6 +38,22 @@ pub(crate) enum Found {
     /// The replica was replaced, or its data is unusable.
     Gone,
     NotHere(String),
+}
+
+/// A replica that this node should start, usually because a leader already sends it entries.
+#[derive(Clone, Copy, Debug)]
+pub struct WantedReplica(pub(crate) Target);
+
+impl WantedReplica {
+    /// Names the `nth` replica, counted from 0, of a new shard.
+    pub fn founding(shard_id: u32, nth: usize) -> Self {
+        WantedReplica(Target { shard_id, replica_id: founding_replica(nth) })
+    }
+
+    /// Returns the replica's shard.
+    pub fn shard_id(&self) -> u32 {
+        self.0.shard_id
+    }
 }
 
 impl Groups {

@@ -1,26 +1,42 @@
 //! Prepares a node's groups for a shutdown. The node hands over the shards that it leads, but continues as a follower that knows the new
 //! leaders, so that it can still forward requests to them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_storage::NodeLog;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{Instant, timeout_at};
 
-use super::Replication;
-use crate::shard::read_index::is_quorum;
+use crate::health::disk_reports::unfit_to_lead;
+use crate::raft::quorum::is_quorum;
 use crate::shard::{LeaderView, Shard};
+use crate::transport::links::Links;
 
 /// Time limit for a voter to become leader. A healthy voter needs only a few milliseconds.
 const TRANSFER_BOUND: Duration = Duration::from_millis(500);
 /// The pause before checking a lagging voter again.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
 
-impl Replication {
-    /// Hands over the leadership of every shard that has another reachable voter, and waits until the new leader has taken over.
-    /// `preferred` suggests a voter, which is chosen if it is ready. All groups keep running, but no longer start elections.
-    pub async fn hand_over(&self, bound: Duration, preferred: impl Fn(u32, &BTreeSet<u64>) -> Option<u64>) {
-        let shards = self.shards();
+/// Passes the leadership of a stopping node's shards to other nodes.
+pub(super) struct HandOver<'a> {
+    links: &'a Links,
+    log: &'a NodeLog,
+}
+
+impl<'a> HandOver<'a> {
+    pub(super) fn new(links: &'a Links, log: &'a NodeLog) -> Self {
+        HandOver { links, log }
+    }
+
+    /// Returns once other nodes lead these shards, or after `bound`.
+    pub(super) async fn run(
+        &self,
+        shards: &BTreeMap<u32, Arc<Shard>>,
+        bound: Duration,
+        preferred: impl Fn(u32, &BTreeSet<u64>) -> Option<u64>,
+    ) {
         let deadline = Instant::now() + bound;
         let handed_over = shards.values().map(|shard| {
             shard.resign();
@@ -39,14 +55,17 @@ impl Replication {
         let mut leader = shard.leader();
         let is_led_elsewhere = |view: &LeaderView| view.leader.is_some() && !view.is_here;
         while !is_led_elsewhere(&leader.borrow()) && !shard.has_no_other_voter() && self.reaches_quorum(shard) {
-            let links = self.connectivity();
+            let links = self.links.peers().contacts().connectivity(Instant::now());
             // A leader that cannot connect to this node never announces itself here.
-            if shard.successor().is_some_and(|leader| links.broken.contains(&(leader, self.config.node_id))) {
+            if shard
+                .successor()
+                .is_some_and(|leader| links.broken.contains(&(leader, self.links.peers().own().node_id)))
+            {
                 return;
             }
             let targets = shard.transfer_targets();
-            let reached = targets.into_iter().filter(|target| self.is_connected(*target));
-            let unfit = self.unfit_to_lead();
+            let reached = targets.into_iter().filter(|target| self.links.is_connected(*target));
+            let unfit = unfit_to_lead(self.log, self.links.peers());
             // Use the preferred target if possible, since a hand-over to it may already be running, and another target might compete with
             // it.
             let target = reached.min_by_key(|target| {
@@ -71,10 +90,8 @@ impl Replication {
         }
     }
 
-    /// Stops the groups that this node leads without a quorum, so that requests waiting for a commit are answered immediately instead of at
-    /// their deadline.
-    pub async fn stop_stranded(&self) {
-        let shards = self.shards();
+    /// Stops those of the groups that this node leads without a quorum.
+    pub(super) async fn stop_stranded(&self, shards: &BTreeMap<u32, Arc<Shard>>) {
         let stranded = shards.values().filter(|shard| shard.believes_to_lead() && !self.reaches_quorum(shard));
         futures::future::join_all(stranded.map(|shard| shard.stop())).await;
     }
@@ -85,7 +102,8 @@ impl Replication {
         let membership = server.borrow_watched().membership_config.membership().clone();
         let is_reached = |id: &u64| {
             let node_id = membership.get_node(id).map(|node| node.node_id);
-            node_id.is_some_and(|node_id| node_id == self.config.node_id || self.is_connected(node_id))
+            node_id
+                .is_some_and(|node_id| node_id == self.links.peers().own().node_id || self.links.is_connected(node_id))
         };
         is_quorum(membership.get_joint_config(), is_reached)
     }

@@ -9,10 +9,11 @@ use openraft::storage::Snapshot;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
-use super::Replication;
+use super::replica_files::ReplicaFiles;
+use crate::health::disk_space::DiskSpace;
 use crate::raft::convert::{log_id_to_pb, vote_to_pb};
 use crate::raft::types::{AppendRequest, LogId, Vote};
-use crate::replication::groups::Found;
+use crate::replication::groups::{Found, Groups};
 use crate::shard::Shard;
 use crate::snapshot::source::SnapshotSource;
 use crate::snapshot::transfer::{Received, Recipient, receive};
@@ -21,47 +22,40 @@ use crate::transport::link::Target;
 /// Time limit for applying the entries up to a split. After that, the leader sends the snapshot again.
 const SPLIT_BOUND: Duration = Duration::from_secs(60);
 
-impl Replication {
-    /// Receives a snapshot from a leader and installs it.
-    ///
-    /// # Errors
-    /// INVALID_ARGUMENT for an incomplete transfer, UNAVAILABLE if there is no such replica.
-    pub async fn serve_snapshot(
-        &self,
-        incoming: Streaming<pb::SnapshotChunk>,
-        certified_id: Option<u64>,
-    ) -> Result<pb::InstallSnapshotResponse, Status> {
-        let find = |target: Target| match self.groups.find(target, false) {
-            Found::Here(shard) => Ok(Recipient {
-                folder: self.snapshots_of(target.shard_id),
-                state_bytes: shard.state().statistics().disk_bytes,
-            }),
-            Found::Gone => Err("the replica lost its data".to_owned()),
-            Found::NotHere(problem) => Err(problem),
-        };
-        let space = self.context.links.peers().space();
-        let received =
-            receive(incoming, &self.config.machine.disk, find, space).await.map_err(Status::invalid_argument)?;
-        let (arrived, resources) = (received.directory.clone(), self.resources.clone());
-        let checkpoint = threads::spawn_blocking(move || Checkpoint::open(arrived.path(), &resources))
-            .await
-            .map_err(|error| Status::internal(error.to_string()))?
-            .map_err(|error| Status::invalid_argument(format!("the snapshot is not sound: {error}")))?;
-        if checkpoint.applied.log_id != received.meta.last_log_id.as_ref().map(log_id_to_pb) {
-            let (says, holds) = (received.meta.last_log_id, checkpoint.applied.log_id);
-            return Err(Status::invalid_argument(format!(
-                "the snapshot says it ends at {says:?}, its files at {holds:?}"
-            )));
-        }
-        let Found::Here(shard) = self.groups.find(received.target, false) else {
-            return Err(Status::unavailable("the replica stopped"));
-        };
-        if certified_id.is_some_and(|node_id| !shard.may_be_on(vote_to_pb(&received.vote).replica_id, node_id)) {
-            return Err(Status::permission_denied("the snapshot is sent in the name of another node's replica"));
-        }
-        let vote = install(&shard, received).await?;
-        Ok(pb::InstallSnapshotResponse { vote: Some(vote_to_pb(&vote)) })
+/// Receives a snapshot from a leader and installs it. `certified_id` is the node that the sender's certificate names.
+pub(super) async fn receive_snapshot(
+    groups: &Groups,
+    files: &ReplicaFiles,
+    space: &DiskSpace,
+    incoming: Streaming<pb::SnapshotChunk>,
+    certified_id: Option<u64>,
+) -> Result<pb::InstallSnapshotResponse, Status> {
+    let find = |target: Target| match groups.find(target, false) {
+        Found::Here(shard) => Ok(Recipient {
+            folder: files.snapshots_of(target.shard_id),
+            state_bytes: shard.state().statistics().disk_bytes,
+        }),
+        Found::Gone => Err("the replica lost its data".to_owned()),
+        Found::NotHere(problem) => Err(problem),
+    };
+    let received = receive(incoming, files.disk(), find, space).await.map_err(Status::invalid_argument)?;
+    let (arrived, resources) = (received.directory.clone(), files.resources().clone());
+    let checkpoint = threads::spawn_blocking(move || Checkpoint::open(arrived.path(), &resources))
+        .await
+        .map_err(|error| Status::internal(error.to_string()))?
+        .map_err(|error| Status::invalid_argument(format!("the snapshot is not sound: {error}")))?;
+    if checkpoint.applied.log_id != received.meta.last_log_id.as_ref().map(log_id_to_pb) {
+        let (says, holds) = (received.meta.last_log_id, checkpoint.applied.log_id);
+        return Err(Status::invalid_argument(format!("the snapshot says it ends at {says:?}, its files at {holds:?}")));
     }
+    let Found::Here(shard) = groups.find(received.target, false) else {
+        return Err(Status::unavailable("the replica stopped"));
+    };
+    if certified_id.is_some_and(|node_id| !shard.may_be_on(vote_to_pb(&received.vote).replica_id, node_id)) {
+        return Err(Status::permission_denied("the snapshot is sent in the name of another node's replica"));
+    }
+    let vote = install(&shard, received).await?;
+    Ok(pb::InstallSnapshotResponse { vote: Some(vote_to_pb(&vote)) })
 }
 
 /// Brings a replica up to the snapshot's last entry. Returns the replica's vote.

@@ -27,7 +27,7 @@ impl Replication {
     pub async fn force_members(self: &Arc<Self>, shard_id: u32, members: pb::Membership) -> Result<(), Failure> {
         let refused =
             |why: &str| Failure::new(Reason::ChangeRefused, format!("shard {shard_id} cannot be recovered: {why}"));
-        let _one_at_a_time = self.lock_replica(shard_id).await;
+        let _one_at_a_time = self.files.lock_replica(shard_id).await;
         let shard = self.shard(shard_id).ok_or_else(|| refused("its replica does not run"))?;
         let mut leader = shard.leader();
         if !tokio::time::timeout(LEADER_BOUND, leader.wait_for(|view| view.is_overdue))

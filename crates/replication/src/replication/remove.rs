@@ -3,20 +3,18 @@
 //! A leader just stops talking to a replica that it has removed. The replica's node deletes the data only once another replica has shown
 //! that the removal is committed. The log keeps the replica's id, so that a late message cannot begin it again without its vote.
 
-use cirrus_machine::threads;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::{Failure, feature_level};
-use cirrus_storage::remove_directory;
 
 use super::Replication;
 use crate::raft::log::until_durable;
-use crate::shard::membership::added_at;
+use crate::raft::replica_ids::added_at;
 
 impl Replication {
     /// Whether this node has a replica of the shard on its disk, whether or not it runs.
     pub fn stores_replica(&self, shard_id: u32) -> bool {
         let log = &self.context.log;
-        log.replica_id(shard_id) > 0 && (!log.is_removed(shard_id) || self.undeleted.lock().contains(&shard_id))
+        log.replica_id(shard_id) > 0 && (!log.is_removed(shard_id) || self.files.is_undeleted(shard_id))
     }
 
     /// Deletes this node's replica if the description of another replica proves that it was removed from the shard.
@@ -24,13 +22,13 @@ impl Replication {
     /// # Errors
     /// INTERNAL if the replica is still being read, or the disk fails.
     pub async fn remove_if_excluded(&self, shard_id: u32, other: &pb::DescribeReplicaResponse) -> Result<(), Failure> {
-        let _one_at_a_time = self.lock_replica(shard_id).await;
+        let _one_at_a_time = self.files.lock_replica(shard_id).await;
         // Version 0.1 cannot read a log with a removed replica.
         if !self.stores_replica(shard_id) || self.feature_level() < feature_level::LAYOUT {
             return Ok(());
         }
         if self.context.log.is_removed(shard_id) {
-            return self.remove_state(shard_id).await;
+            return self.files.remove_state(shard_id).await;
         }
         let log = self.context.log.shard(shard_id);
         let is_abandoned = self.shard(shard_id).is_none_or(|shard| shard.leader().borrow().is_overdue);
@@ -41,21 +39,12 @@ impl Replication {
         if let Some(shard) = self.shard(shard_id) {
             self.retire(shard).await;
         }
-        self.close_retired(shard_id).await?;
+        self.files.close_retired(shard_id).await?;
         until_durable(|done| log.remove_replica(done)).await.map_err(Failure::internal)?;
         self.groups.forget(shard_id);
         metrics::counter!("cirrus_replicas_removed_total").increment(1);
         tracing::info!(shard = shard_id, replica = log.replica_id(), "deletes a replica that has moved away");
-        self.remove_state(shard_id).await
-    }
-
-    pub(super) async fn remove_state(&self, shard_id: u32) -> Result<(), Failure> {
-        let (disk, directory) = (self.config.machine.disk.clone(), self.state_of(shard_id));
-        self.undeleted.lock().insert(shard_id);
-        let removed = threads::spawn_blocking(move || remove_directory(&*disk, &directory)).await;
-        removed.map_err(Failure::internal)?.map_err(Failure::internal)?;
-        self.undeleted.lock().remove(&shard_id);
-        Ok(())
+        self.files.remove_state(shard_id).await
     }
 }
 

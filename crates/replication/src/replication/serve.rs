@@ -14,18 +14,21 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
+use crate::errors::Malformed;
 use crate::health::contacts::Direction;
 use crate::raft::append_window::{APPENDS_IN_FLIGHT, entry_bytes};
 use crate::raft::convert::{
-    Malformed, append_from_pb, append_result_to_pb, checked_log_id, log_id_to_pb, required_vote, vote_to_pb,
+    append_from_pb, append_result_to_pb, checked_log_id, log_id_to_pb, required_vote, vote_to_pb,
 };
+use crate::raft::group::Group;
 use crate::raft::lease::Lease;
-use crate::raft::types::{AppendRequest, Group};
+use crate::raft::types::AppendRequest;
 use crate::replication::groups::{Found, Groups};
 use crate::shard::Shard;
-use crate::transport::link::{SILENCE_MAX, Target, UNASKED_CALL_ID};
+use crate::transport::link::{Target, UNASKED_CALL_ID};
 use crate::transport::outbox::{Outbox, outbox};
 use crate::transport::peers::{Caller, Peers};
+use crate::transport::timeouts::SILENCE_MAX;
 use crate::transport::wire::{self, MessageReader};
 
 /// Maximum number of terms by which a message may be ahead of a replica. Elections never get that far ahead. Without this limit, a single

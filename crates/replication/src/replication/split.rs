@@ -20,16 +20,11 @@ use crate::raft::splits::{BeginChild, Child};
 use crate::shard::Shard;
 
 /// The pause between two requests for votes, apart from round trips. The other replicas begin at about the same time as this one.
-const TURN: Duration = Duration::from_millis(10);
-/// After this many turns, openraft's timeouts take over.
-const TURNS: u32 = 30;
+const ELECTION_INTERVAL: Duration = Duration::from_millis(10);
+/// After this many attempts, openraft's timeouts take over.
+const ELECTION_ATTEMPTS: u32 = 30;
 
 impl Replication {
-    /// Gives a shard that has just been split off the time for an election, before it counts as leaderless.
-    pub fn expect_leader(&self, shard_id: u32) {
-        self.context.links.peers().leaders().expect(shard_id);
-    }
-
     /// Returns what begins the children of a shard.
     pub(super) fn children_of(self: &Arc<Self>, parent_id: u32) -> BeginChild {
         let (replication, replica_id) = (Arc::downgrade(self), self.context.log.replica_id(parent_id));
@@ -44,7 +39,7 @@ impl Replication {
         if shard_id <= parent_id || shard_id > SHARDS_MAX {
             return Err(Failure::internal(format!("shard {parent_id} cannot be split into shard {shard_id}")));
         }
-        let one_at_a_time = self.lock_replica(shard_id).await;
+        let one_at_a_time = self.files.lock_replica(shard_id).await;
         // A replica that was added to the parent later also passes this entry, if it is filled from the log.
         let members = batch.membership.clone().unwrap_or_else(|| parent.applied().membership).membership;
         let is_member = members.is_some_and(|members| members.nodes.contains_key(&replica_id));
@@ -56,7 +51,7 @@ impl Replication {
             return self.start_shard(shard_id).await.map(drop);
         }
         tracing::info!(shard = parent_id, new_shard = shard_id, index = batch.applied.index, "split: forks the state");
-        let (directory, term) = (self.state_of(shard_id), batch.applied.term);
+        let (directory, term) = (self.files.state_of(shard_id), batch.applied.term);
         let forked = threads::spawn_blocking(move || parent.fork(&directory, replica_id, &batch)).await;
         let state = forked.map_err(Failure::internal)?.map_err(Failure::internal)?;
         tracing::info!(new_shard = shard_id, "split: records the replica");
@@ -85,12 +80,12 @@ pub(super) async fn prepare_log(log: &ShardLog, state: &ShardState) -> Result<bo
 
 async fn stand_for_election(shard: Arc<Shard>, term: u64) {
     let round_trips = shard.report().voters.into_iter().filter_map(|id| shard.links().peers().round_trip(id));
-    let (turn, with_pre_vote) = (TURN + 2 * round_trips.min().unwrap_or_default(), true);
-    for _ in 0..TURNS {
+    let (interval, with_pre_vote) = (ELECTION_INTERVAL + 2 * round_trips.min().unwrap_or_default(), true);
+    for _ in 0..ELECTION_ATTEMPTS {
         // If the group fails, its supervisor reports that.
         if shard.term() != term || shard.has_resigned() || shard.group().trigger().elect(with_pre_vote).await.is_err() {
             return;
         }
-        tokio::time::sleep(turn).await;
+        tokio::time::sleep(interval).await;
     }
 }

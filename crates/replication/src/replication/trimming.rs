@@ -13,7 +13,7 @@ use tokio::time::MissedTickBehavior;
 
 use crate::replication::groups::Groups;
 use crate::shard::Shard;
-use crate::snapshot::retention::{Bounds, Plan, Standing};
+use crate::snapshot::retention::{Bounds, LogStatus, Plan};
 use crate::state_view::{MemoryView, StateView};
 use crate::timing::Timing;
 use crate::transport::links::Links;
@@ -51,12 +51,12 @@ pub(crate) async fn keep_logs_short(groups: Weak<Groups>, links: Arc<Links>, tim
                 continue;
             }
             shard.log_bytes().set(bytes as f64);
-            let standing = standing(shard, &links);
-            let mut plan = Plan::new(&standing, &bounds, shard.log());
+            let log_status = log_status(shard, &links);
+            let mut plan = Plan::new(&log_status, &bounds, shard.log());
             if plan.purge_upto.is_some() {
                 // If the state cannot be read now, assume that an archive needs everything.
                 let archived = archived(shard).await.unwrap_or(Some(0));
-                plan = Plan::new(&Standing { archived, ..standing }, &bounds, shard.log());
+                plan = Plan::new(&LogStatus { archived, ..log_status }, &bounds, shard.log());
             }
             if plan.takes_snapshot {
                 due.push((bytes, shard));
@@ -74,7 +74,7 @@ pub(crate) async fn keep_logs_short(groups: Weak<Groups>, links: Arc<Links>, tim
     }
 }
 
-fn standing(shard: &Shard, links: &Links) -> Standing {
+fn log_status(shard: &Shard, links: &Links) -> LogStatus {
     let metrics = shard.group().data_metrics();
     let metrics = metrics.borrow_watched();
     let index = |log_id: &Option<crate::raft::types::LogId>| log_id.map(|log_id| log_id.index);
@@ -87,7 +87,7 @@ fn standing(shard: &Shard, links: &Links) -> Standing {
         let sent = shard.followers().snapshot_sent_to(*id);
         (*id, index(matched).max(sent).unwrap_or(0))
     });
-    Standing {
+    LogStatus {
         last: index(&metrics.last_log).unwrap_or(0),
         applied: index(&metrics.last_applied).unwrap_or(0),
         snapshot: index(&metrics.snapshot),

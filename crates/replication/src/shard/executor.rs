@@ -32,10 +32,12 @@ use openraft::errors::ClientWriteError;
 use prost::Message as _;
 use tokio::time::Instant;
 
+use crate::errors::{not_leader, outcome_unknown};
 use crate::health::clock::ShardClock;
+use crate::raft::group::Group;
 use crate::raft::splits::Splits;
 use crate::raft::state_machine::read_fence;
-use crate::raft::types::{ApplyOutcome, Completion, Group, ProposalBytes, WriteResult};
+use crate::raft::types::{ApplyOutcome, Completion, ProposalBytes, WriteResult};
 use crate::shard::evaluation::{Batch, BatchInput, Evaluation, EvaluationError, Leadership, PendingReply};
 use crate::shard::load::Load;
 use crate::shard::mailbox::{Envelope, Executed, Inbox, Mailbox, Message, Settlement};
@@ -267,13 +269,4 @@ fn ending(result: &Option<WriteResult>) -> (Settlement, u64) {
         Some(Err(ClientWriteError::ForwardToLeader(_))) => (Settlement::Rejected, 0),
         Some(Err(_)) | None => (Settlement::Unknown, 0),
     }
-}
-
-pub(crate) fn not_leader(shard_id: u32) -> Failure {
-    Failure::new(Reason::NotLeader, format!("this node does not lead shard {shard_id}"))
-}
-
-pub(crate) fn outcome_unknown(shard_id: u32) -> Failure {
-    let text = format!("the leader of shard {shard_id} changed before the request was known to be committed");
-    Failure::new(Reason::OutcomeUnknown, text)
 }

@@ -1,18 +1,18 @@
 //! Reads the proposals that have taken effect from a replica's log.
 
+use std::sync::Arc;
+
 use cirrus_engine::ShardHead;
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::{
-    CommandRecord, LogCursor, LogSegment, LoggedProposal, Proposal, SecurityRecord, Survivor, effect, entry,
+    CommandRecord, LogCursor, LogSegment, LoggedProposal, Proposal, SecurityRecord, effect, entry,
 };
 use cirrus_proto::v1::Cause;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{EncodedEntry, ShardLog};
-use openraft::async_runtime::watch::WatchReceiver as _;
 use prost::Message as _;
 
-use super::Shard;
-use crate::raft::convert::membership_to_pb;
+use crate::raft::positions::Positions;
 use crate::raft::state_machine::admits;
 
 /// The size of the entries that one call reads, unless the first one is larger.
@@ -22,17 +22,24 @@ const COMPARED_MAX: usize = 64;
 /// Replicas skip a proposal only if the one before it was rejected, so no log has this many in a row.
 const SKIPPED_MAX: usize = 16;
 
-impl Shard {
+/// The applied part of a replica's log.
+pub(super) struct History {
+    log: ShardLog,
+    positions: Arc<Positions>,
+}
+
+impl History {
+    pub(super) fn new(log: ShardLog, positions: Arc<Positions>) -> Self {
+        History { log, positions }
+    }
+
     /// Returns the position after the last applied entry. It has slots only if the shard has taken part in a split.
-    pub fn position(&self) -> LogCursor {
+    pub(super) fn position(&self) -> LogCursor {
         self.positions.applied()
     }
 
-    /// Returns the earliest position from which the log can be read, with the slots of [`Shard::position`].
-    ///
-    /// # Errors
-    /// INTERNAL if the log is unreadable.
-    pub async fn first_position(&self) -> Result<LogCursor, Failure> {
+    /// Returns the earliest position from which the log can be read, with the slots of [`Self::position`].
+    pub(super) async fn first_position(&self) -> Result<LogCursor, Failure> {
         let (log, now) = (self.log.clone(), self.position());
         let Some(purged) = log.state().last_purged else {
             return Ok(LogCursor { index: 0, fence: None, clock_ms: 0, ..now });
@@ -49,10 +56,7 @@ impl Shard {
     }
 
     /// Returns the next applied entries after a cursor. The segment is empty if there are none.
-    ///
-    /// # Errors
-    /// HISTORY_PURGED, also if the cursor does not fit the log; INTERNAL if the log is unreadable.
-    pub async fn read_log(&self, cursor: LogCursor) -> Result<LogSegment, Failure> {
+    pub(super) async fn read(&self, cursor: LogCursor) -> Result<LogSegment, Failure> {
         let (log, applied) = (self.log.clone(), self.position().index);
         if applied < cursor.index {
             return Ok(LogSegment::empty_at(&cursor));
@@ -63,27 +67,6 @@ impl Shard {
             true => read(&log, &cursor, applied),
         };
         threads::spawn_blocking(reading).await.map_err(Failure::internal)?
-    }
-
-    /// Describes this replica for a recovery.
-    pub fn survivor(&self) -> Survivor {
-        let membership = membership_to_pb(self.group.server_metrics().borrow_watched().membership_config.membership());
-        let (bounds, clock_ms) = (self.log.state(), self.position().clock_ms);
-        let last_log_id = bounds.last.or(bounds.last_purged);
-        let was_leader = self.log.vote().is_some_and(|vote| vote.committed && vote.replica_id == self.replica_id);
-        // A replica with an unreadable state cannot lead, so the recovery fails in a later step.
-        let head = ShardHead::load(&self.view()).unwrap_or_default();
-        Survivor {
-            own_slots: head.own_slots,
-            catalog_index: head.catalog_index,
-            security_index: head.security_index,
-            shard_id: self.id,
-            replica_id: self.replica_id,
-            last_log_id,
-            membership: Some(membership),
-            clock_ms,
-            was_leader,
-        }
     }
 }
 
@@ -169,8 +152,6 @@ fn describe_as_one_command(proposal: &mut Proposal) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-
-    use std::sync::Arc;
 
     use cirrus_proto::internal::v1::{Effect, Entry, LogId, StoredFence};
     use cirrus_storage::{LogConfig, NodeLog};

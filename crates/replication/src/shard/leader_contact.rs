@@ -14,25 +14,18 @@ use openraft::errors::Fatal;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::raft::types::{Group, TypeConfig};
+use crate::raft::group::Group;
+use crate::raft::types::TypeConfig;
 use crate::shard::LeaderView;
 use crate::shard::sleep::Sleep;
-
-/// Limits on the silence of a leader.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience {
-    /// How long a leader may be silent before it counts as gone. This is longer than an election takes.
-    pub(crate) silence_max: Duration,
-    /// How often to check whether a silent leader has been heard from again.
-    pub(crate) listen_interval: Duration,
-}
+use crate::timing::SilenceLimits;
 
 /// Announces the leader as long as it is not silent. Returns when the group has stopped.
 pub(crate) async fn announce(
     replica_id: u64,
     group: Group,
     sleep: Arc<Sleep>,
-    patience: Patience,
+    limits: SilenceLimits,
     mut known: watch::Receiver<LeaderView>,
     announced: watch::Sender<LeaderView>,
 ) {
@@ -53,18 +46,18 @@ pub(crate) async fn announce(
             },
         };
         let silence = silence.into_iter().chain(view.leader.as_ref().and_then(|_| sleep.silence())).min();
-        let (view, look_again) = match silence.filter(|silence| *silence < patience.silence_max) {
+        let (view, look_again) = match silence.filter(|silence| *silence < limits.silence_max) {
             Some(silence) => {
                 leaderless_since = None;
-                (view, patience.silence_max - silence)
+                (view, limits.silence_max - silence)
             }
             None => {
                 let since = leaderless_since.get_or_insert_with(|| {
                     let now = Instant::now();
                     now.checked_sub(silence.unwrap_or_default()).unwrap_or(now)
                 });
-                let is_overdue = since.elapsed() >= patience.silence_max;
-                (LeaderView { leader: None, is_here: false, is_overdue, ..view }, patience.listen_interval)
+                let is_overdue = since.elapsed() >= limits.silence_max;
+                (LeaderView { leader: None, is_here: false, is_overdue, ..view }, limits.listen_interval)
             }
         };
         announced.send_if_modified(|current| {

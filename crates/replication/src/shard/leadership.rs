@@ -7,7 +7,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::watch;
 
 use super::LeaderView;
-use crate::raft::types::Group;
+use crate::raft::group::Group;
 use crate::shard::mailbox::{Mailbox, Message};
 use crate::transport::links::Links;
 

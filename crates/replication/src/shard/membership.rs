@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::node::Node;
+use crate::raft::replica_ids::{LATER_REPLICAS_FROM, founding_replica};
 use crate::raft::types::{Completion, ProposalBytes, TypeConfig, WriteResult};
 use crate::shard::Shard;
 use crate::transport::link::Target;
@@ -25,20 +26,6 @@ use crate::transport::link::Target;
 const TRANSFER_LAG_MAX: u64 = 100;
 /// How often a leader that hands over looks at the other nodes' reports.
 const SUCCESSOR_POLL: Duration = Duration::from_millis(50);
-/// The id of a replica that is added to a shard later is this number plus the index of a log entry. The shard's first replicas have the ids
-/// 1, 2, 3 and so on.
-const LATER_REPLICAS_FROM: u64 = 1000;
-
-/// Returns the id of the `nth` replica, counted from 0, in a new group.
-pub(crate) fn founding_replica(nth: usize) -> u64 {
-    nth as u64 + 1
-}
-
-/// Returns the index at which the log ended when a replica was added. 0 for a shard's first replicas.
-pub(crate) fn added_at(replica_id: u64) -> u64 {
-    replica_id.saturating_sub(LATER_REPLICAS_FROM)
-}
-
 /// A replica of a group.
 struct Member {
     replica_id: u64,

@@ -1,27 +1,32 @@
 //! A shard's replica on this node: its group, its state and its executor.
+//!
+//! ```text
+//! a write:  Shard::submit ─► mailbox ─► executor ─► evaluation ─► the Evaluator ─► the group ─► Submitted::outcome
+//! a read:   Shard::read_barrier ─► read_index ─► Shard::view
+//! ```
 
 mod divergence;
 pub(crate) mod evaluation;
 pub(crate) mod evaluator;
 pub(crate) mod executor;
 mod history;
-pub(crate) mod leader_contact;
+mod leader_contact;
+mod leader_view;
 mod leadership;
+mod lifecycle;
 pub(crate) mod load;
 pub(crate) mod mailbox;
-pub(crate) mod membership;
+mod membership;
 pub(crate) mod read_index;
 mod reads;
 mod report;
 pub(crate) mod sleep;
 mod space;
-pub(crate) mod state_hash;
 mod submitted;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::{Command, Leadership, OwnSlots};
@@ -30,34 +35,36 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{NodeLog, ShardLog, ShardState, create_directory};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::errors::Fatal;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::health::clock::ShardClock;
-use crate::node::Node;
 use crate::raft::applied_index::AppliedIndex;
 use crate::raft::completions::Completions;
+use crate::raft::group::Group;
 use crate::raft::lease::Lease;
 use crate::raft::log::LogStore;
 use crate::raft::network::NetworkFactory;
-use crate::raft::positions::Positions;
 use crate::raft::splits::Splits;
+use crate::raft::state_hash::ApplyStops;
 use crate::raft::state_machine::StateMachine;
-use crate::raft::types::Group;
+use crate::raft::types::AppendRequest;
+use crate::shard::divergence::Divergence;
 use crate::shard::evaluation::{Evaluation, EvaluatorFactory};
 use crate::shard::executor::{Executor, ExecutorMetrics};
+use crate::shard::history::History;
 use crate::shard::leader_contact::announce;
+use crate::shard::lifecycle::Lifecycle;
 use crate::shard::load::Load;
-use crate::shard::mailbox::{CommandResult, Envelope, Mailbox, Message};
+use crate::shard::mailbox::{CommandResult, Envelope, Mailbox};
 use crate::shard::read_index::{LedShard, ReadIndex};
 use crate::shard::sleep::Sleep;
-use crate::shard::state_hash::ApplyStops;
 use crate::snapshot::followers::Followers;
 use crate::state_view::StateView;
 use crate::timing::Timing;
 use crate::transport::links::Links;
 
+pub use self::leader_view::LeaderView;
 pub use self::report::ShardReport;
 pub use self::submitted::Submitted;
 
@@ -81,46 +88,13 @@ pub struct Shard {
     reads: Arc<ReadIndex>,
     applied: Arc<AppliedIndex>,
     head: reads::CachedHead,
-    positions: Arc<Positions>,
+    history: History,
     apply_stops: Arc<ApplyStops>,
     leader: watch::Receiver<LeaderView>,
-    stopping: AtomicBool,
+    lifecycle: Lifecycle,
     /// Whether the replica starts no more elections, because its node is about to stop.
     resigned: AtomicBool,
-    /// Whether the group is being stopped only to be started again.
-    restarting: AtomicBool,
-    /// Whether a leader has contradicted the committed entries.
-    diverged: AtomicBool,
-    executor: parking_lot::Mutex<Option<tokio::task::JoinHandle<()>>>,
-}
-
-/// A shard's leader, from this replica's point of view.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LeaderView {
-    /// The newest term that this replica has seen.
-    pub term: u64,
-    /// The leader's node; `None` if none is known.
-    pub leader: Option<Node>,
-    /// Whether this replica leads.
-    pub is_here: bool,
-    /// Whether there has been no leader for longer than an election takes, for example because a majority of the replicas is unreachable.
-    /// In that case, it is pointless to wait for a leader.
-    pub is_overdue: bool,
-}
-
-impl LeaderView {
-    /// Returns the error that redirects a caller: NOT_LEADER with the leader's address, or NO_LEADER.
-    pub fn redirect(&self, shard_id: u32, address_of: impl FnOnce(&Node) -> String) -> Failure {
-        match &self.leader {
-            Some(node) if !self.is_here => {
-                let address = address_of(node);
-                let text = format!("shard {shard_id} is led by node {} at {address}", node.node_id);
-                Failure::new(Reason::NotLeader, text).with("leader", &address).with("leader_node_id", node.node_id)
-            }
-            _ => Failure::new(Reason::NoLeader, format!("shard {shard_id} has no leader at the moment"))
-                .retry_after(Duration::from_millis(50)),
-        }
-    }
+    divergence: Divergence,
 }
 
 /// Resources and limits that all replicas of a node share.
@@ -205,13 +179,14 @@ impl Shard {
             replica_id,
             group.clone(),
             sleep.clone(),
-            context.timing.patience(),
+            context.timing.silence_limits(),
             known,
             leader_sender,
         ));
         tokio::spawn(leadership::publish(shard_id, leader.clone(), context.links.clone()));
         // An alert on an increase needs the value before the first failure.
         metrics::counter!("cirrus_group_failures_total", "shard" => shard_id.to_string()).increment(0);
+        let lifecycle = Lifecycle::new(shard_id, group.clone(), mailbox.clone(), tokio::spawn(executor.run()));
         Ok(Arc::new(Shard {
             id: shard_id,
             replica_id,
@@ -221,6 +196,7 @@ impl Shard {
             clock,
             limits: context.limits.clone(),
             mailbox,
+            history: History::new(log.clone(), positions),
             log,
             log_bytes: metrics::gauge!("cirrus_shard_log_bytes", "shard" => shard_id.to_string()),
             followers,
@@ -231,14 +207,11 @@ impl Shard {
             reads: context.reads.clone(),
             applied,
             head: Default::default(),
-            positions,
             apply_stops,
             leader,
-            stopping: AtomicBool::new(false),
+            lifecycle,
             resigned: AtomicBool::new(false),
-            diverged: AtomicBool::new(false),
-            restarting: AtomicBool::new(false),
-            executor: parking_lot::Mutex::new(Some(tokio::spawn(executor.run()))),
+            divergence: Divergence::default(),
         }))
     }
 
@@ -318,10 +291,6 @@ impl Shard {
         &self.clock
     }
 
-    pub(crate) fn apply_stops(&self) -> &ApplyStops {
-        &self.apply_stops
-    }
-
     /// Returns the last applied log index plus one; 0 if nothing has been applied.
     pub fn applied_next(&self) -> u64 {
         self.applied.next()
@@ -372,7 +341,7 @@ impl Shard {
         let claimed = Arc::new(AtomicBool::new(false));
         let envelope = Envelope { command, deadline, reply_to, span, claimed: claimed.clone() };
         self.mailbox.submit(envelope).map_err(|failure| match failure.reason {
-            Reason::ShuttingDown if self.will_be_back() => self.elsewhere(),
+            Reason::ShuttingDown if self.lifecycle.will_be_back() => self.elsewhere(),
             _ => failure,
         })?;
         Ok(Submitted { shard_id: self.id, reply, claimed, deadline })
@@ -449,56 +418,30 @@ impl Shard {
         self.applied.wait(index, deadline)
     }
 
+    /// Checks a leader's request. After a contradiction, the replica takes no further part in its group.
+    pub(crate) fn check_history(&self, request: &AppendRequest) -> Result<(), String> {
+        let Some(committed) = self.log.committed() else { return Ok(()) };
+        self.divergence.check(self.id, committed, || self.term(), request).inspect_err(|_| self.resign())
+    }
+
+    /// Whether the replica accepts messages from its peers.
+    pub(crate) fn takes_part(&self) -> bool {
+        !self.lifecycle.is_stopping() && !self.divergence.is_found()
+    }
+
     /// Waits until the group or its executor ends. Returns the reason, or `None` if it was stopped on purpose.
     pub(crate) async fn failed(&self) -> Option<String> {
-        let mut server = self.group.server_metrics();
-        // The channel closes when openraft's core ends, even if the core panics.
-        let core_ended = async { while server.changed().await.is_ok() {} };
-        let executor_ended = self.mailbox.closed();
-        let executor_alone = tokio::select! {
-            () = core_ended => false,
-            () = executor_ended => true,
-        };
-        if self.is_stopping() {
-            return None;
-        }
-        if executor_alone {
-            return Some("its executor ended".to_owned());
-        }
-        match self.group.with_raft_state(|_| ()).await {
-            Err(Fatal::Stopped) => None,
-            Err(fatal) => Some(fatal.to_string()),
-            Ok(()) => Some("its core fell silent".to_owned()),
-        }
-    }
-
-    fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::Acquire)
-    }
-
-    /// Whether the group will be started again after its executor has ended.
-    fn will_be_back(&self) -> bool {
-        self.restarting.load(Ordering::Acquire) || !self.is_stopping()
+        self.lifecycle.failed().await
     }
 
     /// Stops the group, or what is left of a failed one. The simulator uses this to let one replica fall behind the others on its node.
     pub async fn stop_to_restart(&self) {
-        self.restarting.store(true, Ordering::Release);
+        self.lifecycle.expect_restart();
         self.stop().await;
     }
 
     pub(crate) async fn stop(&self) {
-        self.stopping.store(true, Ordering::Release);
-        self.mailbox.tell(Message::Stop);
-        let executor = self.executor.lock().take();
-        if let Some(executor) = executor
-            && let Err(error) = executor.await
-        {
-            tracing::error!(shard = self.id, %error, "the executor had panicked");
-        }
-        if let Err(error) = self.group.shutdown().await {
-            tracing::error!(shard = self.id, %error, "the group did not stop cleanly");
-        }
+        self.lifecycle.stop().await;
         // A restarted group may split the same state while reads that began on this one are still running.
         self.splits.forget();
     }

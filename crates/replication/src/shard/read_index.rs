@@ -15,33 +15,21 @@
 //! Why the state is new enough: a leader accepts reads only once it has applied everything up to the first entry of its term, which
 //! includes everything that earlier leaders acknowledged. Its own writes are acknowledged after they are applied.
 //!
-//! A read that arrives during a round waits for the next one, since a round only covers reads that arrived before it.
+//! A read that arrives during a round waits for the next one, since a round only covers reads that arrived before it. This file has the
+//! waiting reads, and `replication/read_rounds.rs` runs the rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_proto::internal::v1 as pb;
-use cirrus_proto::internal::v1::link_frame::Body;
 use cirrus_proto::{Failure, Reason};
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::sync::{Notify, oneshot};
 
 use crate::node::Node;
-use crate::replication::groups::Groups;
-use crate::shard::executor::not_leader;
-use crate::transport::link::Target;
-use crate::transport::links::Links;
 
-/// Usually a round begins only after the previous one has ended, so that reads can gather in between. If a slow peer delays a round, the
-/// next one begins after this time.
-const ROUND_HOLDS_UP_MAX: Duration = Duration::from_millis(10);
-/// Maximum number of concurrent rounds.
-const ROUNDS_IN_FLIGHT: usize = 64;
-
-type Answer = Result<(), Failure>;
+/// What a waiting read is told.
+pub(crate) type Answer = Result<(), Failure>;
 
 /// The node's reads that wait for a round.
 pub(crate) struct ReadIndex {
@@ -85,146 +73,13 @@ impl ReadIndex {
         receiver.await.map_err(|_| Failure::new(Reason::ShuttingDown, "the node is stopping"))?
     }
 
-    /// Runs rounds until the node's groups are gone. Each round lasts at most `bound`.
-    pub(crate) async fn run(self: Arc<Self>, groups: Weak<Groups>, links: Arc<Links>, bound: Duration) {
-        let rounds = Arc::new(Semaphore::new(ROUNDS_IN_FLIGHT));
-        let served = metrics::histogram!("cirrus_read_index_reads");
-        while let Ok(permit) = rounds.clone().acquire_owned().await {
-            self.arrived.notified().await;
-            // Yield once, so that other ready tasks run and sockets are polled: this way, reads that arrive together share a round.
-            tokio::task::yield_now().await;
-            let Some(groups) = groups.upgrade() else { return };
-            let waiting = std::mem::take(&mut *self.waiting.lock());
-            served.record(waiting.values().map(Vec::len).sum::<usize>() as f64);
-            let round = Round::begin(&groups, links.peers().own().node_id, waiting);
-            let links = links.clone();
-            let round = tokio::spawn(async move {
-                round.run(&links, bound).await;
-                drop(permit);
-            });
-            // A round that takes longer continues in the background.
-            let _ = tokio::time::timeout(ROUND_HOLDS_UP_MAX, round).await;
-        }
-    }
-}
-
-/// The reads that one round serves, by shard.
-struct Round {
-    node_id: u64,
-    open: BTreeMap<u32, Open>,
-}
-
-struct Open {
-    led: LedShard,
-    confirmed: BTreeSet<u64>,
-    reads: Vec<oneshot::Sender<Answer>>,
-}
-
-impl Round {
-    fn begin(groups: &Groups, node_id: u64, waiting: BTreeMap<u32, Vec<oneshot::Sender<Answer>>>) -> Self {
-        let mut round = Round { node_id, open: BTreeMap::new() };
-        for (shard_id, reads) in waiting {
-            match groups.led(shard_id) {
-                Some(led) => {
-                    round.open.insert(shard_id, Open { led, confirmed: BTreeSet::new(), reads });
-                }
-                None => answer(reads, &Err(not_leader(shard_id))),
-            }
-        }
-        let own = groups.confirmed(&round.question());
-        round.confirm(&own);
-        round
+    /// Waits until a read has arrived since the last wait.
+    pub(crate) async fn arrived(&self) {
+        self.arrived.notified().await;
     }
 
-    fn question(&self) -> pb::ConfirmLeader {
-        let leaderships = self.open.iter().map(|(shard_id, open)| pb::Leadership {
-            shard_id: *shard_id,
-            term: open.led.term,
-            replica_id: open.led.replica_id,
-            last_index: 0,
-        });
-        pb::ConfirmLeader { leaderships: leaderships.collect() }
-    }
-
-    /// Asks every voter. Answers a shard's reads as soon as a quorum has confirmed its leader.
-    async fn run(mut self, links: &Links, bound: Duration) {
-        let nodes = self.open.values().flat_map(|open| open.led.nodes.values());
-        // A node that lost its data may be a member of a shard twice, with its old and its new incarnation. Ask both incarnations.
-        let nodes: BTreeMap<_, _> = nodes.map(|node| ((node.node_id, node.incarnation), node.clone())).collect();
-        let question = self.question();
-        let mut answers: FuturesUnordered<_> = nodes
-            .into_values()
-            .filter(|node| node.node_id != self.node_id)
-            .map(|node| {
-                let (link, body) = (links.to(&node), Body::ConfirmLeader(question.clone()));
-                async move { (node, link.ask(Target::default(), body, bound).await) }
-            })
-            .collect();
-        while !self.open.is_empty()
-            && let Some((node, answered)) = answers.next().await
-        {
-            match answered {
-                Ok(Body::ConfirmLeaderResponse(response)) => self.confirm(&response.confirmed),
-                Ok(_) => tracing::warn!(%node, "an unexpected answer to a round of read index"),
-                Err(down) => tracing::debug!(%node, %down, "no answer to a round of read index"),
-            }
-        }
-        for (shard_id, open) in self.open {
-            answer(open.reads, &Err(no_quorum(shard_id)));
-        }
-    }
-
-    fn confirm(&mut self, confirmed: &[pb::ConfirmedLeadership]) {
-        for pb::ConfirmedLeadership { shard_id, replica_id } in confirmed {
-            if let Some(open) = self.open.get_mut(shard_id) {
-                open.confirmed.insert(*replica_id);
-                if is_quorum(&open.led.voters, |id| open.confirmed.contains(id))
-                    && let Some(open) = self.open.remove(shard_id)
-                {
-                    answer(open.reads, &Ok(()));
-                }
-            }
-        }
-    }
-}
-
-/// Whether more than half of every set of voters agrees.
-pub(crate) fn is_quorum(voters: &[BTreeSet<u64>], agrees: impl Fn(&u64) -> bool) -> bool {
-    !voters.is_empty() && voters.iter().all(|set| set.iter().filter(|id| agrees(id)).count() > set.len() / 2)
-}
-
-fn answer(reads: Vec<oneshot::Sender<Answer>>, result: &Answer) {
-    for read in reads {
-        // If this fails, the reader has given up and is no longer waiting.
-        let _ = read.send(result.clone());
-    }
-}
-
-pub(crate) fn no_quorum(shard_id: u32) -> Failure {
-    Failure::new(Reason::NoLeader, format!("the leader of shard {shard_id} reaches no quorum"))
-        .retry_after(Duration::from_millis(200))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_quorum_is_more_than_half_of_every_set() {
-        type Case = (&'static [&'static [u64]], &'static [u64], bool);
-        let cases: [Case; 8] = [
-            (&[&[1]], &[1], true),
-            (&[&[1, 2, 3]], &[1], false),
-            (&[&[1, 2, 3]], &[1, 3], true),
-            (&[&[1, 2, 3, 4]], &[1, 3], false),
-            (&[&[1, 2, 3]], &[1, 7, 8], false),
-            (&[&[1, 2, 3], &[3, 4, 5]], &[1, 2, 3], false),
-            (&[&[1, 2, 3], &[3, 4, 5]], &[2, 3, 4], true),
-            (&[], &[1], false),
-        ];
-        for (voters, confirmed, expected) in cases {
-            let voters: Vec<BTreeSet<u64>> = voters.iter().map(|set| set.iter().copied().collect()).collect();
-            assert_eq!(is_quorum(&voters, |id| confirmed.contains(id)), expected, "{voters:?} {confirmed:?}");
-        }
+    /// Takes the waiting reads for a round, by shard.
+    pub(crate) fn take_waiting(&self) -> BTreeMap<u32, Vec<oneshot::Sender<Answer>>> {
+        std::mem::take(&mut *self.waiting.lock())
     }
 }

@@ -1,17 +1,19 @@
-//! What a replica does before it answers a read.
+//! Reads of a replica: the barriers before a read of its state, and reads of its log and its hash.
 
 use std::time::Duration;
 
 use cirrus_engine::ShardHead;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, LogId, SweepExpired};
+use cirrus_proto::internal::v1::{Command, LogCursor, LogId, LogSegment, SweepExpired};
 use cirrus_proto::{Failure, Reason};
+use cirrus_storage::StateHash;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Shard;
-use crate::shard::read_index::no_quorum;
+use crate::errors::no_quorum;
+use crate::raft::state_hash::hash_paused;
 use crate::state_view::MemoryView;
 
 const SPLIT_POLL: Duration = Duration::from_millis(2);
@@ -74,6 +76,39 @@ impl Shard {
             Err(failure) if failure.reason == Reason::OutcomeUnknown => Err(no_quorum(self.id)),
             Err(failure) => Err(failure),
         }
+    }
+
+    /// Returns the position after the last applied entry. It has slots only if the shard has taken part in a split.
+    pub fn position(&self) -> LogCursor {
+        self.history.position()
+    }
+
+    /// Returns the earliest position from which the log can be read, with the slots of [`Shard::position`].
+    ///
+    /// # Errors
+    /// INTERNAL if the log is unreadable.
+    pub async fn first_position(&self) -> Result<LogCursor, Failure> {
+        self.history.first_position().await
+    }
+
+    /// Returns the next applied entries after a cursor. The segment is empty if there are none.
+    ///
+    /// # Errors
+    /// HISTORY_PURGED, also if the cursor does not fit the log; INTERNAL if the log is unreadable.
+    pub async fn read_log(&self, cursor: LogCursor) -> Result<LogSegment, Failure> {
+        self.history.read(cursor).await
+    }
+
+    /// Returns the hash of this replica's state after the entry at `index`. Reads the whole state on a blocking thread, at a rate of at
+    /// most `bytes_per_second` of keys and values. Dropping the future stops the hashing. If the replica is already past `index`, or a
+    /// snapshot installs a later state, the hash belongs to a later entry, which the result names.
+    ///
+    /// # Errors
+    /// DEADLINE_EXCEEDED if the entry is not applied within `wait`; INTERNAL if the state is unreadable.
+    pub async fn hash_state(&self, index: u64, wait: Duration, bytes_per_second: u64) -> Result<StateHash, Failure> {
+        let applied = self.wait_applied(index, Instant::now() + wait);
+        let pause = self.apply_stops.pause_at(index, &self.applied, applied).await?;
+        hash_paused(self.state.clone(), pause, bytes_per_second).await
     }
 
     async fn bounded_read(

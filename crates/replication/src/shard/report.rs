@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cirrus_engine::ShardHead;
+use cirrus_proto::internal::v1::Survivor;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 use super::Shard;
 use crate::node::Node;
+use crate::raft::convert::membership_to_pb;
 use crate::transport::link::Target;
 
 /// A replica's status.
@@ -53,6 +56,27 @@ impl Shard {
     pub(crate) fn may_be_on(&self, replica_id: u64, node_id: u64) -> bool {
         let members = self.group.server_metrics().borrow_watched().membership_config.clone();
         members.membership().get_node(&replica_id).is_none_or(|node| node.node_id == node_id)
+    }
+
+    /// Describes this replica for a recovery.
+    pub fn survivor(&self) -> Survivor {
+        let membership = membership_to_pb(self.group.server_metrics().borrow_watched().membership_config.membership());
+        let (bounds, clock_ms) = (self.log.state(), self.position().clock_ms);
+        let last_log_id = bounds.last.or(bounds.last_purged);
+        let was_leader = self.log.vote().is_some_and(|vote| vote.committed && vote.replica_id == self.replica_id);
+        // A replica with an unreadable state cannot lead, so the recovery fails in a later step.
+        let head = ShardHead::load(&self.view()).unwrap_or_default();
+        Survivor {
+            own_slots: head.own_slots,
+            catalog_index: head.catalog_index,
+            security_index: head.security_index,
+            shard_id: self.id,
+            replica_id: self.replica_id,
+            last_log_id,
+            membership: Some(membership),
+            clock_ms,
+            was_leader,
+        }
     }
 
     /// Returns this replica's view of its group.

@@ -16,23 +16,19 @@
 //! Sleep only decides when elections begin. Neither commits nor reads rely on a shared heartbeat.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_proto::feature_level;
 use cirrus_proto::internal::v1 as pb;
-use cirrus_proto::internal::v1::link_frame::Body;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Instant as _, LinearizerOption};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::raft::types::Group;
-use crate::replication::groups::Groups;
+use crate::raft::group::Group;
 use crate::shard::Shard;
 use crate::timing::Timing;
-use crate::transport::link::{PeerLink, Target};
-use crate::transport::links::Links;
+use crate::transport::link::PeerLink;
 
 /// Whether one replica sleeps.
 pub(crate) struct Sleep {
@@ -87,7 +83,7 @@ struct Follower {
 }
 
 /// The shared heartbeats of one round, by the receiver's node id.
-type Round = BTreeMap<u64, (Arc<PeerLink>, Vec<pb::Leadership>)>;
+pub(crate) type Round = BTreeMap<u64, (Arc<PeerLink>, Vec<pb::Leadership>)>;
 
 impl Sleep {
     pub(crate) fn new(group: Group, timing: Timing) -> Arc<Sleep> {
@@ -158,7 +154,7 @@ impl Sleep {
         self.set_timer(&mut state, true, false);
     }
 
-    fn note_confirmed(&self, replica_id: u64, sent: Instant) {
+    pub(crate) fn note_confirmed(&self, replica_id: u64, sent: Instant) {
         if let Mode::Idle(idle) = &mut self.state.lock().mode
             && sent >= idle.since
             && let Some(follower) = idle.followers.iter_mut().find(|follower| follower.replica_id == replica_id)
@@ -168,7 +164,7 @@ impl Sleep {
     }
 
     /// Advances by one heartbeat. Adds the shard to the round if it is idle.
-    fn step(&self, shard: &Shard, now: Instant, round: &mut Round) {
+    pub(crate) fn step(&self, shard: &Shard, now: Instant, round: &mut Round) {
         let patience = Duration::from_millis(self.timing.election_min_ms);
         let mut state = self.state.lock();
         state.mode = match std::mem::take(&mut state.mode) {
@@ -235,41 +231,5 @@ impl Idle {
     /// Returns when the last heartbeat that all followers have confirmed was sent.
     fn confirmed(&self, now: Instant) -> Option<Instant> {
         self.followers.iter().map(|follower| follower.confirmed).min().unwrap_or(Some(now))
-    }
-}
-
-/// Sends the shared heartbeats, and puts groups to sleep or wakes them, until the groups are gone.
-pub(crate) async fn share_heartbeats(groups: Weak<Groups>, links: Arc<Links>, timing: Timing) {
-    metrics::describe_counter!("cirrus_group_wakes_total", "Writes that first had to wake their group");
-    metrics::describe_gauge!("cirrus_replicas_asleep", "Replicas whose groups sleep because they are idle");
-    let asleep = metrics::gauge!("cirrus_replicas_asleep");
-    let bound = Duration::from_millis(timing.election_min_ms);
-    // A sleeping leader wakes after `bound` without a confirmation, so two heartbeats in that time are enough.
-    let sleeping_steps = (timing.election_min_ms / 2 / timing.heartbeat_ms.max(1)).max(1);
-    for step in 0..u64::MAX {
-        tokio::time::sleep(Duration::from_millis(timing.heartbeat_ms)).await;
-        let Some(groups) = groups.upgrade() else { return };
-        let (shards, now, mut round) = (groups.all(), Instant::now(), Round::new());
-        let is_due = |shard: &&Arc<Shard>| step.is_multiple_of(sleeping_steps) || !(shard.is_asleep() && shard.leads());
-        shards.values().filter(is_due).for_each(|shard| shard.sleep().step(shard, now, &mut round));
-        asleep.set(shards.values().filter(|shard| shard.is_asleep()).count() as f64);
-        // Version 0.1 does not know shared heartbeats. Without confirmations, the groups stay awake.
-        if links.peers().feature_level() < feature_level::LAYOUT {
-            continue;
-        }
-        for (link, leaderships) in round.into_values() {
-            let groups = Arc::downgrade(&groups);
-            tokio::spawn(async move {
-                let answer =
-                    link.ask(Target::default(), Body::SharedHeartbeat(pb::ConfirmLeader { leaderships }), bound).await;
-                // Without an answer, the next steps wake the groups.
-                let (Ok(Body::ConfirmLeaderResponse(answer)), Some(groups)) = (answer, groups.upgrade()) else {
-                    return;
-                };
-                for pb::ConfirmedLeadership { shard_id, replica_id } in answer.confirmed {
-                    groups.get(shard_id).inspect(|shard| shard.sleep().note_confirmed(replica_id, now));
-                }
-            });
-        }
     }
 }

@@ -7,7 +7,7 @@ use cirrus_proto::{Failure, Reason};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::shard::executor::outcome_unknown;
+use crate::errors::outcome_unknown;
 use crate::shard::mailbox::CommandResult;
 
 /// A command that was queued for the executor.

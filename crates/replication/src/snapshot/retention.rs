@@ -73,7 +73,7 @@ impl Sizes for ShardLog {
 
 /// A replica's positions: the indexes of the last entry in its log, in its state and in its snapshot, and of the last purged entry.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Standing {
+pub(crate) struct LogStatus {
     pub(crate) last: u64,
     pub(crate) applied: u64,
     pub(crate) snapshot: Option<u64>,
@@ -95,20 +95,20 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    pub(crate) fn new(standing: &Standing, bounds: &Bounds, log: &impl Sizes) -> Self {
-        let since = standing.snapshot.unwrap_or(0);
-        let entries = standing.applied.saturating_sub(since);
-        let bytes = log.bytes_after(since).saturating_sub(log.bytes_after(standing.applied));
+    pub(crate) fn new(log_status: &LogStatus, bounds: &Bounds, log: &impl Sizes) -> Self {
+        let since = log_status.snapshot.unwrap_or(0);
+        let entries = log_status.applied.saturating_sub(since);
+        let bytes = log.bytes_after(since).saturating_sub(log.bytes_after(log_status.applied));
         let takes_snapshot = entries > 0 && (entries >= bounds.snapshot_entries || bytes >= bounds.snapshot_bytes);
 
-        let Some(snapshot) = standing.snapshot else { return Plan { takes_snapshot, ..Plan::default() } };
-        let purged = standing.purged.unwrap_or(0);
+        let Some(snapshot) = log_status.snapshot else { return Plan { takes_snapshot, ..Plan::default() } };
+        let purged = log_status.purged.unwrap_or(0);
         let by_bytes = log.index_before(snapshot, bounds.keep_bytes);
         let wanted = by_bytes.max(snapshot.checked_sub(bounds.keep_entries)).unwrap_or(0);
         // A follower that needs entries which are already purged gets a snapshot instead, so the log need not keep any entries for it.
-        let following = || standing.followers.iter().filter(|(_, has)| *has >= purged);
-        let needed = following().map(|(_, has)| *has).chain(standing.archived).min().unwrap_or(u64::MAX);
-        let most = log.index_before(standing.last, bounds.catch_up_bytes).unwrap_or(0).min(snapshot);
+        let following = || log_status.followers.iter().filter(|(_, has)| *has >= purged);
+        let needed = following().map(|(_, has)| *has).chain(log_status.archived).min().unwrap_or(u64::MAX);
+        let most = log.index_before(log_status.last, bounds.catch_up_bytes).unwrap_or(0).min(snapshot);
         let upto = wanted.min(needed).max(most);
         if upto <= purged {
             return Plan { takes_snapshot, ..Plan::default() };
@@ -143,13 +143,13 @@ mod tests {
         catch_up_bytes: 3000,
     };
 
-    fn plan(standing: Standing) -> Plan {
-        Plan::new(&standing, &BOUNDS, &Tens(standing.last))
+    fn plan(log_status: LogStatus) -> Plan {
+        Plan::new(&log_status, &BOUNDS, &Tens(log_status.last))
     }
 
-    fn at(last: u64, snapshot: u64, purged: u64, followers: &[(u64, u64)]) -> Standing {
+    fn at(last: u64, snapshot: u64, purged: u64, followers: &[(u64, u64)]) -> LogStatus {
         let (snapshot, purged) = (Some(snapshot), Some(purged));
-        Standing { last, applied: last, snapshot, purged, followers: followers.to_vec(), archived: None }
+        LogStatus { last, applied: last, snapshot, purged, followers: followers.to_vec(), archived: None }
     }
 
     fn purge(upto: u64) -> Plan {
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_is_due_after_bytes_or_entries_that_were_applied() {
-        let new = |last, applied| Standing { last, applied, ..Standing::default() };
+        let new = |last, applied| LogStatus { last, applied, ..LogStatus::default() };
         assert!(!plan(new(49, 49)).takes_snapshot);
         assert!(plan(new(50, 50)).takes_snapshot);
         assert!(!plan(new(90, 49)).takes_snapshot, "what is not applied is in no snapshot");
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn entries_stay_for_an_archive_until_they_are_too_many() {
-        let archived = |index, standing| plan(Standing { archived: Some(index), ..standing });
+        let archived = |index, log_status| plan(LogStatus { archived: Some(index), ..log_status });
         assert_eq!(archived(30, at(149, 100, 10, &[])), purge(30));
         assert_eq!(archived(5, at(149, 100, 10, &[])), Plan::default(), "a new shard has its parent's index");
         assert_eq!(archived(30, at(340, 330, 30, &[])), purge(40));

@@ -15,7 +15,8 @@ use openraft::storage::{RaftSnapshotBuilder, Snapshot};
 use openraft::type_config::alias::SnapshotOf;
 use parking_lot::Mutex;
 
-use crate::raft::convert::{Malformed, log_id_from_pb, stored_membership_from_pb};
+use crate::errors::Malformed;
+use crate::raft::convert::{log_id_from_pb, stored_membership_from_pb};
 use crate::raft::log::into_io;
 use crate::raft::splits::last_split;
 use crate::raft::types::{SnapshotMeta, TypeConfig};

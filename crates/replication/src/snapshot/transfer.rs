@@ -64,9 +64,9 @@ pub(crate) async fn send(
     request.metadata_mut().insert(CLUSTER_METADATA, cluster_id);
     request.metadata_mut().insert(RECEIVER_METADATA, node.node_id.into());
     let sent = Arc::new(AtomicU64::new(0));
-    let outlet = Outlet { sender, sent: sent.clone(), budget: links.budget().clone() };
+    let output = ChunkSender { sender, sent: sent.clone(), budget: links.budget().clone() };
     let reading = async {
-        let result = read_all(target, vote, &meta, last_split, &files, outlet).await;
+        let result = read_all(target, vote, &meta, last_split, &files, output).await;
         if let Err(problem) = &result {
             // The receiver will refuse the transfer, since the end mark is missing.
             tracing::warn!(shard = target.shard_id, problem, "could not read a snapshot");
@@ -102,13 +102,13 @@ async fn standstill(sent: &AtomicU64) -> String {
 }
 
 /// The reader's side of the channel to the connection.
-struct Outlet {
+struct ChunkSender {
     sender: mpsc::Sender<pb::SnapshotChunk>,
     sent: Arc<AtomicU64>,
     budget: Arc<TransferBudget>,
 }
 
-impl Outlet {
+impl ChunkSender {
     /// Sends a part. Waits if the receiver cannot keep up.
     async fn emit(&self, part: Part) -> Result<(), String> {
         let last = matches!(part, Part::End(_));
@@ -125,7 +125,7 @@ async fn read_all(
     meta: &SnapshotMeta,
     last_split: Option<pb::LogId>,
     directory: &SnapshotDirectory,
-    outlet: Outlet,
+    output: ChunkSender,
 ) -> Result<(), String> {
     let listed = directory.clone();
     let files = blocking(move || list_files(&listed)).await?;
@@ -141,19 +141,19 @@ async fn read_all(
         last_split,
         total_bytes: files.iter().map(|(_, bytes)| bytes).sum(),
     };
-    outlet.emit(Part::Header(header)).await?;
+    output.emit(Part::Header(header)).await?;
     let file_count = files.len() as u32;
     for (name, bytes) in files {
         let path = directory.path().join(&name);
-        outlet.emit(Part::FileStart(pb::FileStart { name, bytes })).await?;
-        let crc32c = read_file(directory.disk().clone(), path, bytes, &outlet).await?;
-        outlet.emit(Part::FileEnd(pb::FileEnd { crc32c })).await?;
+        output.emit(Part::FileStart(pb::FileStart { name, bytes })).await?;
+        let crc32c = read_file(directory.disk().clone(), path, bytes, &output).await?;
+        output.emit(Part::FileEnd(pb::FileEnd { crc32c })).await?;
     }
-    outlet.emit(Part::End(pb::SnapshotEnd { file_count })).await
+    output.emit(Part::End(pb::SnapshotEnd { file_count })).await
 }
 
 /// Sends the contents of a file. Returns their checksum.
-async fn read_file(disk: Arc<dyn Disk>, path: PathBuf, bytes: u64, outlet: &Outlet) -> Result<u32, String> {
+async fn read_file(disk: Arc<dyn Disk>, path: PathBuf, bytes: u64, output: &ChunkSender) -> Result<u32, String> {
     let file = blocking(move || disk.open(&path, OpenMode::Existing)).await?;
     let (mut offset, mut whole) = (0, 0);
     while offset < bytes {
@@ -168,9 +168,9 @@ async fn read_file(disk: Arc<dyn Disk>, path: PathBuf, bytes: u64, outlet: &Outl
         let (data, crc32c) = blocking(read).await?;
         offset += length as u64;
         whole = crc32c::crc32c_combine(whole, crc32c, length);
-        outlet.budget.spend(length).await;
+        output.budget.spend(length).await;
         metrics::counter!("cirrus_snapshot_sent_bytes_total").increment(length as u64);
-        outlet.emit(Part::FileChunk(pb::FileChunk { data, crc32c })).await?;
+        output.emit(Part::FileChunk(pb::FileChunk { data, crc32c })).await?;
     }
     Ok(whole)
 }
@@ -226,7 +226,7 @@ pub(crate) async fn receive(
     let directory = SnapshotDirectory::new(disk.clone(), fresh_path(&folder, "received"));
     let created = directory.clone();
     blocking(move || create_directory(&**created.disk(), created.path()).map_err(io::Error::other)).await?;
-    let mut arriving = Arriving { directory: directory.clone(), open: None, file_count: 0 };
+    let mut arriving = IncomingSnapshot { directory: directory.clone(), open: None, file_count: 0 };
     loop {
         let part = next_part(&mut incoming).await?.ok_or("the snapshot ended early")?;
         if promised.is_lost() {
@@ -247,7 +247,7 @@ async fn next_part(incoming: &mut Streaming<pb::SnapshotChunk>) -> Result<Option
 }
 
 /// A snapshot that is being written to disk.
-struct Arriving {
+struct IncomingSnapshot {
     directory: SnapshotDirectory,
     open: Option<OpenFile>,
     file_count: u32,
@@ -265,7 +265,7 @@ struct OpenFile {
     whole: u32,
 }
 
-impl Arriving {
+impl IncomingSnapshot {
     /// Writes the next part. Returns true after the last one, when all files are complete and durable.
     async fn accept(&mut self, part: Part) -> Result<bool, String> {
         match (part, self.open.take()) {

@@ -23,13 +23,11 @@ use crate::node::Node;
 use crate::raft::append_window::PeerWindow;
 use crate::transport::outbox::{Outbox, outbox};
 use crate::transport::peers::Peers;
+use crate::transport::timeouts::{CONNECT_TIMEOUT, SILENCE_MAX};
 use crate::transport::wire::{self, MessageReader};
 
-pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often to ping a peer.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a peer may be silent before it counts as stopped or unreachable.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(4);
 
 /// Marks a ping that a node sends by itself on a link that it serves. No call has this number, so nobody takes the ping for an answer.
 pub(crate) const UNASKED_CALL_ID: u64 = u64::MAX;

@@ -14,4 +14,5 @@ pub(crate) mod node_channels;
 pub(crate) mod outbox;
 pub(crate) mod peer_records;
 pub(crate) mod peers;
+pub(crate) mod timeouts;
 pub(crate) mod wire;

@@ -32,7 +32,7 @@ use crate::health::disk_health::DiskHealth;
 use crate::health::disk_space::DiskSpace;
 use crate::node::{Incarnation, Node};
 use crate::transport::leaders::Leaders;
-use crate::transport::link::SILENCE_MAX;
+use crate::transport::timeouts::SILENCE_MAX;
 
 /// This node, and what it knows about the others.
 pub(crate) struct Peers {

@@ -22,7 +22,7 @@ async fn a_follower_applies_the_entries_after_a_snapshot_that_arrives_late() {
     follower.gateway.close();
     until("the link is down", || !leader.replication.is_connected(follower.id)).await;
     cluster.put("key", "in the snapshot").await;
-    let own = OwnState { state: source.state().clone(), folder: leader.replication.snapshots_of(source.id()) };
+    let own = OwnState { state: source.state().clone(), folder: leader.replication.files.snapshots_of(source.id()) };
     let (meta, files) = SnapshotSource::Own(own).files(SnapshotMeta::default()).await.unwrap();
     cluster.put("key", "after the snapshot").await;
 

@@ -376,7 +376,7 @@ impl TestNode {
 
     /// Returns the names of everything in the shard's snapshot folder.
     fn snapshots(&self) -> BTreeSet<String> {
-        let folder = self.replication.snapshots_of(self.settings.shard_id);
+        let folder = self.replication.files.snapshots_of(self.settings.shard_id);
         let entries = std::fs::read_dir(folder).unwrap();
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
     }

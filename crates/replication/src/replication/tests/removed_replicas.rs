@@ -17,7 +17,7 @@ async fn excluded() -> (TestNode, pb::DescribeReplicaResponse) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deletion_that_failed_is_repeated() {
     let (node, proof) = excluded().await;
-    let (directory, aside) = (node.replication.state_of(1), node.data.path().join("aside"));
+    let (directory, aside) = (node.replication.files.state_of(1), node.data.path().join("aside"));
     std::fs::rename(&directory, &aside).unwrap();
     std::fs::write(&directory, "no directory").unwrap();
     node.replication.remove_if_excluded(1, &proof).await.unwrap_err();
@@ -40,7 +40,7 @@ async fn the_last_reader_does_not_close_a_state_that_is_being_deleted() {
         assert!(std::sync::Arc::into_inner(state).is_none());
     };
     tokio::join!(node.replication.remove_if_excluded(1, &proof), reader).0.unwrap();
-    assert!(!node.replication.state_of(1).exists());
+    assert!(!node.replication.files.state_of(1).exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -51,8 +51,8 @@ async fn a_second_attempt_still_waits_for_the_last_reader() {
         let removal = node.replication.remove_if_excluded(1, &proof);
         tokio::time::timeout(std::time::Duration::from_millis(500), removal).await.unwrap_err();
     }
-    assert!(node.replication.state_of(1).exists());
+    assert!(node.replication.files.state_of(1).exists());
     drop(state);
     node.replication.remove_if_excluded(1, &proof).await.unwrap();
-    assert!(!node.replication.state_of(1).exists());
+    assert!(!node.replication.files.state_of(1).exists());
 }

@@ -29,7 +29,7 @@ async fn a_leader_answers_no_read_while_its_followers_run_the_new_shard_without_
     let cluster = Cluster::start(3, Settings::default()).await;
     cluster.put(MOVES, "before").await;
     let leader = cluster.leader().unwrap();
-    let (parent, delay) = (leader.shard(), leader.replication.lock_replica(2).await);
+    let (parent, delay) = (leader.shard(), leader.replication.files.lock_replica(2).await);
     let submitted = parent.submit(split(), soon()).unwrap();
     let child = || cluster.0.iter().filter_map(|node| node.replication.shard(2)).find(|child| child.leads());
     until("the new shard has a leader", || child().is_some()).await;
@@ -56,8 +56,10 @@ async fn a_snapshot_does_not_skip_a_split_that_the_follower_has_acknowledged() {
     cluster.put(MOVES, "kept").await;
     let index = source.execute(split(), soon()).await.unwrap().applied_index;
     cluster.put(STAYS, "later").await;
-    let own =
-        SnapshotSource::Own(OwnState { state: source.state().clone(), folder: leader.replication.snapshots_of(1) });
+    let own = SnapshotSource::Own(OwnState {
+        state: source.state().clone(),
+        folder: leader.replication.files.snapshots_of(1),
+    });
     let ((meta, files), last_split) =
         (own.clone().files(SnapshotMeta::default()).await.unwrap(), own.last_split().await.unwrap());
 
@@ -80,7 +82,7 @@ async fn a_snapshot_does_not_skip_a_split_that_the_follower_has_acknowledged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_shard_that_failed_to_start_is_started_again() {
     let node = TestNode::lead_alone(Settings::default()).await;
-    let obstacle = node.replication.snapshots_of(2);
+    let obstacle = node.replication.files.snapshots_of(2);
     std::fs::write(&obstacle, "no directory").unwrap();
     let failed = node.shard();
     failed.execute(split(), soon()).await.unwrap_err();

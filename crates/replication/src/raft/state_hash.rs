@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::shard::Shard;
+use crate::raft::applied_index::AppliedIndex;
 
 /// How long the state machine waits for a snapshot. A snapshot that is taken later belongs to a later index, which the result names.
 const STOP_BOUND: Duration = Duration::from_secs(1);
@@ -33,11 +33,11 @@ const NONE: u64 = u64::MAX;
 pub(crate) struct ApplyStops {
     /// The lowest registered index, which the state machine checks after each entry.
     next: AtomicU64,
-    waiting: Mutex<BTreeMap<u64, Vec<oneshot::Sender<Stopped>>>>,
+    waiting: Mutex<BTreeMap<u64, Vec<oneshot::Sender<Pause>>>>,
 }
 
 /// A pause of the state machine at a registered index. Dropping this ends the pause.
-struct Stopped {
+pub(crate) struct Pause {
     _go_on: oneshot::Sender<()>,
 }
 
@@ -48,7 +48,7 @@ impl Default for ApplyStops {
 }
 
 impl ApplyStops {
-    fn ask(&self, index: u64) -> oneshot::Receiver<Stopped> {
+    fn ask(&self, index: u64) -> oneshot::Receiver<Pause> {
         let (sender, stopped) = oneshot::channel();
         let mut waiting = self.waiting.lock();
         waiting.entry(index).or_default().push(sender);
@@ -57,7 +57,7 @@ impl ApplyStops {
     }
 
     /// Removes callers that have given up.
-    fn tidy_up(&self) {
+    fn remove_cancelled(&self) {
         let mut waiting = self.waiting.lock();
         waiting.retain(|_, senders| {
             senders.retain(|sender| !sender.is_closed());
@@ -66,8 +66,39 @@ impl ApplyStops {
         self.update(&waiting);
     }
 
-    fn update(&self, waiting: &BTreeMap<u64, Vec<oneshot::Sender<Stopped>>>) {
+    fn update(&self, waiting: &BTreeMap<u64, Vec<oneshot::Sender<Pause>>>) {
         self.next.store(waiting.keys().next().copied().unwrap_or(NONE), Ordering::Release);
+    }
+
+    /// Returns once the entry is applied. If the state machine could be paused there in time, it stays paused until the result is dropped.
+    /// `applied` waits for the entry, with a time limit.
+    pub(crate) async fn pause_at(
+        &self,
+        index: u64,
+        applied_index: &AppliedIndex,
+        applied: impl Future<Output = Result<(), Failure>>,
+    ) -> Result<Option<Pause>, Failure> {
+        let stopped = self.ask(index);
+        // Check this only after `ask`, since the state machine can pause only at entries that it reaches after the index was registered.
+        if applied_index.next() > index {
+            drop(stopped);
+            self.remove_cancelled();
+            return Ok(None);
+        }
+        let outcome = tokio::select! {
+            biased;
+            stopped = stopped => Ok(stopped.ok()),
+            // Installing a snapshot can skip the entry. In that case, the state machine does not pause there.
+            applied = applied => applied.map(|()| None),
+        };
+        self.remove_cancelled();
+        match outcome {
+            Err(failure) if applied_index.next() <= index => {
+                Err(Failure { reason: Reason::DeadlineExceeded, ..failure })
+            }
+            Err(_) => Ok(None),
+            stopped => stopped,
+        }
     }
 
     /// Whether the state machine must pause after this entry.
@@ -87,7 +118,7 @@ impl ApplyStops {
         };
         let stopped = reached.into_iter().filter_map(|sender| {
             let (go_on, told) = oneshot::channel();
-            sender.send(Stopped { _go_on: go_on }).ok().map(|()| told)
+            sender.send(Pause { _go_on: go_on }).ok().map(|()| told)
         });
         // If a sender is dropped, its receiver returns an error, which also ends the wait.
         let all = futures::future::join_all(stopped.collect::<Vec<_>>());
@@ -97,56 +128,24 @@ impl ApplyStops {
     }
 }
 
-impl Shard {
-    /// Returns the hash of this replica's state after the entry at `index`. Reads the whole state on a blocking thread, at a rate of at
-    /// most `bytes_per_second` of keys and values. Dropping the future stops the hashing. If the replica is already past `index`, or a
-    /// snapshot installs a later state, the hash belongs to a later entry, which the result names.
-    ///
-    /// # Errors
-    /// DEADLINE_EXCEEDED if the entry is not applied within `wait`; INTERNAL if the state is unreadable.
-    pub async fn hash_state(&self, index: u64, wait: Duration, bytes_per_second: u64) -> Result<StateHash, Failure> {
-        let stopped = self.stop_apply(index, wait).await?;
-        let state = self.state().clone();
-        let given_up = GivenUp::default();
-        let watched = given_up.0.clone();
-        let hashed = threads::spawn_blocking(move || hash(&state, stopped, bytes_per_second, &watched));
-        let hashed = hashed.await.map_err(|error| Failure::internal(format!("hashing a state: {error}")))?;
-        hashed.map_err(Failure::internal)?.ok_or_else(|| Failure::internal("hashing a state was given up"))
-    }
-
-    /// Returns once the entry is applied. If the state machine could be paused there in time, it stays paused until the result is dropped.
-    async fn stop_apply(&self, index: u64, wait: Duration) -> Result<Option<Stopped>, Failure> {
-        let stops = self.apply_stops();
-        let stopped = stops.ask(index);
-        // Check this only after `ask`, since the state machine can pause only at entries that it reaches after the index was registered.
-        if self.applied_next() > index {
-            drop(stopped);
-            stops.tidy_up();
-            return Ok(None);
-        }
-        let applied = self.wait_applied(index, Instant::now() + wait);
-        let outcome = tokio::select! {
-            biased;
-            stopped = stopped => Ok(stopped.ok()),
-            // Installing a snapshot can skip the entry. In that case, the state machine does not pause there.
-            applied = applied => applied.map(|()| None),
-        };
-        stops.tidy_up();
-        match outcome {
-            Err(failure) if self.applied_next() <= index => {
-                Err(Failure { reason: Reason::DeadlineExceeded, ..failure })
-            }
-            Err(_) => Ok(None),
-            stopped => stopped,
-        }
-    }
+/// Hashes a state on a blocking thread, and ends the pause once it has a snapshot. Dropping the future stops the hashing.
+pub(crate) async fn hash_paused(
+    state: Arc<ShardState>,
+    stopped: Option<Pause>,
+    bytes_per_second: u64,
+) -> Result<StateHash, Failure> {
+    let given_up = CancelOnDrop::default();
+    let watched = given_up.0.clone();
+    let hashed = threads::spawn_blocking(move || hash(&state, stopped, bytes_per_second, &watched));
+    let hashed = hashed.await.map_err(|error| Failure::internal(format!("hashing a state: {error}")))?;
+    hashed.map_err(Failure::internal)?.ok_or_else(|| Failure::internal("hashing a state was given up"))
 }
 
 /// Sets a flag when it is dropped. If the caller gives up, this ends the hashing.
 #[derive(Default)]
-struct GivenUp(Arc<AtomicBool>);
+struct CancelOnDrop(Arc<AtomicBool>);
 
-impl Drop for GivenUp {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -154,7 +153,7 @@ impl Drop for GivenUp {
 
 fn hash(
     state: &ShardState,
-    stopped: Option<Stopped>,
+    stopped: Option<Pause>,
     bytes_per_second: u64,
     given_up: &AtomicBool,
 ) -> Result<Option<StateHash>, StorageError> {
@@ -198,7 +197,7 @@ mod tests {
         assert!(missed.await.is_err(), "entry 4 was passed");
         assert!(!stops.are_at(6) && stops.are_at(7));
         drop(later);
-        stops.tidy_up();
+        stops.remove_cancelled();
         assert!(!stops.are_at(7), "nobody waits any more");
     }
 

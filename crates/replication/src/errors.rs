@@ -1,0 +1,40 @@
+//! The errors that several parts of this crate return.
+
+use std::fmt;
+use std::time::Duration;
+
+use cirrus_proto::{Failure, Reason};
+
+/// The error for a message with a missing or invalid part.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("malformed {message}: {problem}")]
+pub struct Malformed {
+    message: &'static str,
+    problem: String,
+}
+
+impl Malformed {
+    pub(crate) fn new(message: &'static str, problem: impl fmt::Display) -> Self {
+        Malformed { message, problem: problem.to_string() }
+    }
+}
+
+impl From<Malformed> for std::io::Error {
+    fn from(error: Malformed) -> Self {
+        std::io::Error::new(std::io::ErrorKind::InvalidData, error)
+    }
+}
+
+pub(crate) fn not_leader(shard_id: u32) -> Failure {
+    Failure::new(Reason::NotLeader, format!("this node does not lead shard {shard_id}"))
+}
+
+pub(crate) fn outcome_unknown(shard_id: u32) -> Failure {
+    let text = format!("the leader of shard {shard_id} changed before the request was known to be committed");
+    Failure::new(Reason::OutcomeUnknown, text)
+}
+
+pub(crate) fn no_quorum(shard_id: u32) -> Failure {
+    Failure::new(Reason::NoLeader, format!("the leader of shard {shard_id} reaches no quorum"))
+        .retry_after(Duration::from_millis(200))
+}

@@ -1,0 +1,21 @@
+//! Combines the condition of this node's disk with what the other nodes report about theirs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cirrus_storage::NodeLog;
+
+use crate::health::disk_health::DiskHealth;
+use crate::transport::peers::Peers;
+
+/// Returns the condition of each reachable node's disk.
+pub(crate) fn disks(log: &NodeLog, peers: &Peers) -> BTreeMap<u64, DiskHealth> {
+    let mut disks = peers.disks();
+    disks.insert(peers.own().node_id, DiskHealth::of(log));
+    disks
+}
+
+/// Returns the nodes whose disks hang, have failed or are nearly full.
+pub(crate) fn unfit_to_lead(log: &NodeLog, peers: &Peers) -> BTreeSet<u64> {
+    let broken = disks(log, peers).into_iter().filter(|(_, disk)| disk.hangs() || disk.has_failed);
+    broken.map(|(node_id, _)| node_id).chain(peers.space().low_nodes(peers.own().node_id)).collect()
+}

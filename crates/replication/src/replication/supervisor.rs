@@ -1,0 +1,92 @@
+//! Restarts groups that fail, and stops all groups if the node must not go on.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::Replication;
+use crate::replication::groups::Groups;
+use crate::shard::Shard;
+use crate::transport::peers::Peers;
+
+/// Maximum number of restarts of one group within [`RESTART_WINDOW`]. If a group needs more, the node counts as failed.
+const RESTARTS_MAX: usize = 5;
+const RESTART_WINDOW: Duration = Duration::from_secs(60);
+
+/// How often to check whether the log has failed.
+const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Limits the restarts of failed groups.
+#[derive(Default)]
+pub(super) struct Restarts {
+    /// The times at which each group was restarted within [`RESTART_WINDOW`].
+    times: Mutex<HashMap<u32, Vec<Instant>>>,
+    failure: Mutex<Option<String>>,
+}
+
+impl Restarts {
+    /// Returns the failure of a group that will not be restarted any more.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.failure.lock().clone()
+    }
+
+    fn give_up(&self, failure: String) {
+        *self.failure.lock() = Some(failure);
+    }
+
+    /// Whether a failed group may be restarted once more. Each call counts as a restart.
+    fn may_restart(&self, shard_id: u32) -> bool {
+        let mut restarts = self.times.lock();
+        let recent = restarts.entry(shard_id).or_default();
+        recent.retain(|at| at.elapsed() < RESTART_WINDOW);
+        recent.push(Instant::now());
+        recent.len() <= RESTARTS_MAX
+    }
+}
+
+/// Waits until a group fails, counts the failure in a metric, and restarts the group from its log and state. If a group keeps failing, the
+/// node fails.
+pub(super) async fn supervise(replication: Arc<Replication>, shard: Arc<Shard>) {
+    let shard_id = shard.id();
+    let Some(failure) = shard.failed().await else { return };
+    metrics::counter!("cirrus_group_failures_total", "shard" => shard_id.to_string()).increment(1);
+    tracing::error!(shard = shard_id, failure, "the group failed");
+    let state = shard.state().clone();
+    shard.stop_to_restart().await;
+    drop(shard);
+    // A log that has failed never works again.
+    while replication.context.log.failure().is_none() && replication.restarts.may_restart(shard_id) {
+        // A restarted replica has forgotten which leader it granted a lease to, so it must not vote until that lease has expired.
+        tokio::time::sleep(Duration::from_millis(replication.config.timing.election_max_ms)).await;
+        match replication.restart_shard(shard_id, state.clone()).await {
+            Ok(()) => return,
+            Err(failure) => tracing::error!(shard = shard_id, %failure, "the group does not restart"),
+        }
+    }
+    replication.restarts.give_up(format!("shard {shard_id} failed: {failure}"));
+}
+
+/// Stops every group once another node finds that this node runs on an older copy of its data: such a node must not vote.
+pub(super) async fn stop_outdated(groups: Weak<Groups>, peers: Arc<Peers>) {
+    let why = peers.until_outdated().await;
+    let Some(groups) = groups.upgrade() else { return };
+    tracing::error!(why, "stops all groups");
+    let shards = groups.all();
+    groups.clear();
+    futures::future::join_all(shards.values().map(|shard| shard.stop())).await;
+}
+
+/// Stops every group once the log has failed. An idle group would not notice the failure, and would keep its leadership.
+pub(super) async fn stop_groups_if_log_fails(groups: Weak<Groups>) {
+    loop {
+        tokio::time::sleep(LOOK_INTERVAL).await;
+        let Some(groups) = groups.upgrade() else { return };
+        if groups.has_log_failed() {
+            futures::future::join_all(groups.all().values().map(|shard| shard.stop())).await;
+            return;
+        }
+    }
+}

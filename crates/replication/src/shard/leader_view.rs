@@ -1,0 +1,36 @@
+//! What a replica knows about its shard's leader.
+
+use std::time::Duration;
+
+use cirrus_proto::{Failure, Reason};
+
+use crate::node::Node;
+
+/// A shard's leader, from this replica's point of view.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LeaderView {
+    /// The newest term that this replica has seen.
+    pub term: u64,
+    /// The leader's node; `None` if none is known.
+    pub leader: Option<Node>,
+    /// Whether this replica leads.
+    pub is_here: bool,
+    /// Whether there has been no leader for longer than an election takes, for example because a majority of the replicas is unreachable.
+    /// In that case, it is pointless to wait for a leader.
+    pub is_overdue: bool,
+}
+
+impl LeaderView {
+    /// Returns the error that redirects a caller: NOT_LEADER with the leader's address, or NO_LEADER.
+    pub fn redirect(&self, shard_id: u32, address_of: impl FnOnce(&Node) -> String) -> Failure {
+        match &self.leader {
+            Some(node) if !self.is_here => {
+                let address = address_of(node);
+                let text = format!("shard {shard_id} is led by node {} at {address}", node.node_id);
+                Failure::new(Reason::NotLeader, text).with("leader", &address).with("leader_node_id", node.node_id)
+            }
+            _ => Failure::new(Reason::NoLeader, format!("shard {shard_id} has no leader at the moment"))
+                .retry_after(Duration::from_millis(50)),
+        }
+    }
+}

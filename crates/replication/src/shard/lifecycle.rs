@@ -1,0 +1,80 @@
+//! Stops a replica's group and executor, and notices if they end by themselves.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::errors::Fatal;
+use parking_lot::Mutex;
+use tokio::task::JoinHandle;
+
+use crate::raft::group::Group;
+use crate::shard::mailbox::{Mailbox, Message};
+
+/// The running tasks of a replica.
+pub(super) struct Lifecycle {
+    shard_id: u32,
+    group: Group,
+    mailbox: Mailbox,
+    executor: Mutex<Option<JoinHandle<()>>>,
+    stopping: AtomicBool,
+    /// Whether the group is being stopped only to be started again.
+    restarting: AtomicBool,
+}
+
+impl Lifecycle {
+    pub(super) fn new(shard_id: u32, group: Group, mailbox: Mailbox, executor: JoinHandle<()>) -> Self {
+        let (stopping, restarting) = Default::default();
+        Lifecycle { shard_id, group, mailbox, executor: Mutex::new(Some(executor)), stopping, restarting }
+    }
+
+    /// Waits until the group or its executor ends. Returns the reason, or `None` if it was stopped on purpose.
+    pub(super) async fn failed(&self) -> Option<String> {
+        let mut server = self.group.server_metrics();
+        // The channel closes when openraft's core ends, even if the core panics.
+        let core_ended = async { while server.changed().await.is_ok() {} };
+        let executor_ended = self.mailbox.closed();
+        let executor_alone = tokio::select! {
+            () = core_ended => false,
+            () = executor_ended => true,
+        };
+        if self.is_stopping() {
+            return None;
+        }
+        if executor_alone {
+            return Some("its executor ended".to_owned());
+        }
+        match self.group.with_raft_state(|_| ()).await {
+            Err(Fatal::Stopped) => None,
+            Err(fatal) => Some(fatal.to_string()),
+            Ok(()) => Some("its core fell silent".to_owned()),
+        }
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
+    }
+
+    /// Whether the group will be started again after its executor has ended.
+    pub(super) fn will_be_back(&self) -> bool {
+        self.restarting.load(Ordering::Acquire) || !self.is_stopping()
+    }
+
+    /// Notes that the group will be started again after the next stop.
+    pub(super) fn expect_restart(&self) {
+        self.restarting.store(true, Ordering::Release);
+    }
+
+    pub(super) async fn stop(&self) {
+        self.stopping.store(true, Ordering::Release);
+        self.mailbox.tell(Message::Stop);
+        let executor = self.executor.lock().take();
+        if let Some(executor) = executor
+            && let Err(error) = executor.await
+        {
+            tracing::error!(shard = self.shard_id, %error, "the executor had panicked");
+        }
+        if let Err(error) = self.group.shutdown().await {
+            tracing::error!(shard = self.shard_id, %error, "the group did not stop cleanly");
+        }
+    }
+}
