@@ -1,6 +1,7 @@
 //! The catalog's roles, accounts and quotas, in the form in which decisions are made.
 
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Caller, CallerKind, StoredAccess, StoredAccount};
@@ -123,7 +124,7 @@ impl Policy {
     /// Checks that a caller's credentials still count.
     ///
     /// # Errors
-    /// UNAUTHENTICATED.
+    /// UNAUTHENTICATED; NOT_READY if the credentials were issued under a later policy than this one.
     pub fn check_caller(&self, caller: &Caller, now_ms: impl FnOnce() -> u64) -> Result<(), Failure> {
         if !self.is_enforced {
             return Ok(());
@@ -143,6 +144,14 @@ impl Policy {
             (CallerKind::Unspecified, _) => Err(unauthenticated(
                 "this cluster needs a certificate, a token or a password. For `cirrus`, set CIRRUS_CREDENTIALS or CIRRUS_TOKEN",
             )),
+            // An epoch is a version of the policy. A client would not retry a refusal, although this node only lags.
+            (CallerKind::Account, account)
+                if caller.epoch > self.stored.version && account.is_none_or(|known| known.epoch != caller.epoch) =>
+            {
+                let text =
+                    format!("{}: the credentials are newer than this node's copy of the catalog", caller.label());
+                Err(Failure::new(Reason::NotReady, text).retry_after(Duration::from_millis(100)))
+            }
             (CallerKind::Account, None) => refused("there is no such account".to_owned()),
             (CallerKind::Account, Some(account)) if differs(caller.epoch, account.epoch) => {
                 refused("the credentials were revoked".to_owned())

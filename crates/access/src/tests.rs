@@ -129,6 +129,17 @@ fn a_derived_token_never_has_more() {
 }
 
 #[test]
+fn a_node_that_lags_asks_the_holder_of_newer_credentials_to_retry() {
+    let old = with_rules(&[]);
+    for (name, change) in [("bob", account("bob", &[])), ("ada", Change::RevokeAccount("ada".to_owned()))] {
+        let new = changed(&old, change);
+        let caller = Caller { epoch: new.account(name.as_bytes()).unwrap().epoch, ..Caller::account(name) };
+        assert!(new.check_caller(&caller, || 0).is_ok());
+        assert_eq!(old.check_caller(&caller, || 0).unwrap_err().reason, Reason::NotReady);
+    }
+}
+
+#[test]
 fn an_account_that_is_made_again_does_not_get_the_old_credentials() {
     let policy = with_rules(&[]);
     let ada = Caller { epoch: policy.account(b"ada").unwrap().epoch, ..Caller::account("ada") };
