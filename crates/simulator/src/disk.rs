@@ -146,12 +146,20 @@ impl SimulatedDisk {
         self.0.lock().has_spikes = false;
     }
 
-    /// Returns the disk for a new process.
+    /// Returns the disk for a new process. From now on, all operations of the previous one fail.
     pub(crate) fn mount(&self) -> Arc<dyn Disk> {
         let mut state = self.0.lock();
         state.process += 1;
         state.operations_left = None;
         Arc::new(Mounted { disk: self.clone(), process: state.process })
+    }
+
+    /// Reads a file as an operator would, without disturbing the running process.
+    pub(crate) fn peek(&self, path: &Path) -> io::Result<Vec<u8>> {
+        match self.0.lock().names.get(path) {
+            Some(Inode::File(contents)) => Ok(contents.lock().newest.clone()),
+            _ => Err(io::ErrorKind::NotFound.into()),
+        }
     }
 
     /// The process is about to die. A few of its operations may still succeed.

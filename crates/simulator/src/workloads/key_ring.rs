@@ -75,7 +75,7 @@ async fn take_copy(client: &Client, site: &Site) -> Result<KeyRingCopy> {
     let version = status.key_ring_version;
     let current = status.nodes.into_iter().filter(|node| node.key_ring_version == version && version > 0);
     let node = current.choose(&mut rand::rng()).context("no node is current")?;
-    let file = site.machines[node.node_id as usize - 1].disk.mount().read(Path::new(KEY_RING))?;
+    let file = site.machines[node.node_id as usize - 1].disk.peek(Path::new(KEY_RING))?;
     // The operator would notice a flipped bit, or a node that has lost its disk since it answered.
     let contents: cirrus_proto::internal::v1::KeyRingFile = cirrus_storage::unseal(&file)?;
     ensure!(contents.cluster_key_id == node.cluster_key_id, "the file has changed");
