@@ -81,7 +81,7 @@ impl ExecutorMetrics {
 }
 
 impl Executor {
-    /// Runs until it is stopped, or until evaluation cannot continue ([`EvaluationError`]). In the latter case, the group must be restarted.
+    /// Runs until it is stopped, or until evaluation cannot continue ([`EvaluationError`]). Then the group must be restarted.
     pub(crate) async fn run(mut self) {
         let mut waiting: VecDeque<Envelope> = VecDeque::new();
         let mut leadership: Option<Leadership> = None;
