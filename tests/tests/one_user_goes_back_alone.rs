@@ -28,7 +28,7 @@ end";
 async fn book(client: &Client, procedure: &str, user: usize) -> Result<()> {
     Ok(client
         .raw()
-        .send(call_request(&procedure, &format!("user{user}"), &[&(user + 1).to_string()]))
+        .send(call_request(procedure, &format!("user{user}"), &[&(user + 1).to_string()]))
         .await
         .map(drop)?)
 }

@@ -212,7 +212,7 @@ async fn a_call_reaches_only_its_own_user() -> TestResult {
     admin.admin().upload_library("narrow", PEEK).await?;
     admin.admin().upload_library("wide", format!("---@procedure peek\n---@reach shard\n{PEEK}")).await?;
     let peek = async |library: &str, key: &'static str, other: &'static str| {
-        let called = mallory.raw().send(call_request(&format!("{library}.peek"), &key, &[&other])).await;
+        let called = mallory.raw().send(call_request(&format!("{library}.peek"), key, &[other])).await;
         called.map_or_else(|error| error.reason_name().to_owned(), |called| called.result.escape_ascii().to_string())
     };
     assert_eq!(peek("narrow", "{mallory}", "{mallory}.notes").await, "hers");
