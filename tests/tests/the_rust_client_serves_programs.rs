@@ -92,7 +92,7 @@ async fn ranges_conditions_and_values_mean_what_they_do_in_rust() -> TestResult 
     let failed = |result: Result<()>| result.is_err_and(|error| error.is_condition_failed() && !error.outcome_unknown);
     let present = PutOptions::new().condition(Condition::Present);
     assert!(failed(client.put_with("{k}", "v", present).await.map(drop)));
-    assert!(failed(client.delete_if("a", Condition::Absent).await));
+    assert!(failed(client.delete_if("a", Condition::Version(0)).await));
     assert!(failed(client.batch(Batch::new().put("{k}.1", "v").put_with("{k}", "v", present)).await.map(drop)));
     client.delete_if("{k}", Condition::Version(0)).await?;
     let transaction = Transaction::new().when(Compare::present("{k}")).otherwise(Operation::get("{k}.1"));

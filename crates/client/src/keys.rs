@@ -88,7 +88,7 @@ impl Client {
         Ok(self.raw().send(DeleteRequest { key: owned(key), ..Default::default() }).await?.deleted)
     }
 
-    /// Removes a key if the condition holds. A condition that does not hold is an error.
+    /// Removes a key if the condition holds. A condition that does not hold is an error. [`Condition::Absent`] fails with `INVALID_FIELD`.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
