@@ -8,7 +8,7 @@
 //! | `base` | each shard's leader | while a backup is running, copies the shard's state, unless an earlier copy will do |
 //! | `coordinator` | the catalog's leader | begins backups that are due, and completes them at one moment (`cut`); records what can be restored (`coverage`) |
 //!
-//! Progress is stored in the shards (`cirrus_engine::archiving`) and in the catalog, so any later leader goes on where the last one stopped.
+//! Progress is stored in the shards (`cirrus_engine::archiving`) and in the catalog, so a later leader goes on where the last one stopped.
 
 mod base;
 mod coordinator;
