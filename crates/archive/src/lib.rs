@@ -16,7 +16,7 @@
 //! - What is offered to people comes from one walk through the files (`restorable`), which takes the way that a restore takes.
 //! - Segments hold only committed entries. Two segments may overlap, and then agree. Readers take each entry once.
 //!
-//! `cirrus-cluster` decides what to write (`backup/`), and restores from these files (`history/`).
+//! `cirrus-history` decides what to write (`backup/`), and restores from these files (`restore/`).
 
 mod backups;
 mod directory;

@@ -7,7 +7,7 @@ use cirrus_proto::internal::v1::{LogId, NodeIdentity};
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{InspectedLog, LoggedReplica, NodeLog, ShardState, SharedResources, StorageConfig, StorageError};
 
-use crate::upkeep::identity;
+use crate::identity;
 
 const REFILL: &str = "If the other nodes have a majority, move the directory aside, and start the node with --join: they fill it again. \
                       If they have none, keep the directory, and see `cirrus recover` and `cirrus restore`.";

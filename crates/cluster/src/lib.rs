@@ -1,43 +1,84 @@
-//! Makes the node a member of a cluster: finds the shards' leaders, and maintains the cluster.
+//! Makes the node a member of a cluster: finds the shards' leaders, admits nodes, and decides where replicas belong.
 //!
-//! This crate routes requests to their shard's leader (`routing`, `forward`), serves requests that span shards or nodes (`requests`),
-//! decides where replicas belong (`survey`, `planning`), joins or creates a cluster, and maintains the shards that the node leads
-//! (`upkeep`). It writes backups (`backup`), and reads and restores the past (`history`), and keeps roles, certificates and keys
-//! (`security`). `cirrus-evaluator` runs the shards' commands.
-//! This crate does not depend on the gRPC handlers.
+//! Each part is a type that owns its fields, and gets the parts that it uses when it is created. `cirrus-node` puts them together
+//! ([decision 63](../../../docs/decisions/0063-a-node-is-made-of-parts.md)). No part uses one in a row above it:
+//!
+//! ```text
+//! recovery/       Recovery, RestoreLock            forwarded_commands   ForwardedCommands
+//! membership/     Membership, Registrar            placement/           Placement, Planner, Reconciler, LayoutEditor
+//! status/         LocalStatus, Surveyor            verification         Verifier
+//! definitions/    Definitions, ScheduleRunner      databases/, calls/   Databases, Calls
+//! replicas/       ReplicaReader, the sweeps        catalog_watcher      CatalogWatcher
+//! routing/        Router                           planning/            pure functions that choose moves and splits
+//! view            ClusterView                      peers, identity      PeerClient, IdentityFile
+//! ```
+//!
+//! [`Tasks`] runs all background work. Where a part needs something from `cirrus-history` or `cirrus-security`, which are above this
+//! crate, it declares a small trait: [`HealthSource`], [`CertifiedCluster`], [`ArchiveProbe`], [`SecurityRecovery`].
 //!
 //! Invariants:
 //! - A command is retried only if its failure proves that nothing happened, or if its request id prevents a second effect.
-//! - After the upload of a procedure library is acknowledged, no call through any node runs an older version (`requests/libraries.rs`).
+//! - After the upload of a procedure library is acknowledged, no call through any node runs an older version (`definitions/libraries.rs`).
 //! - A data directory always belongs to the same node of the same cluster.
 //!
 //! Next stop on a request's path: `cirrus-replication`, whose executor calls `cirrus-evaluator`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
-mod backup;
-mod command_shard;
+mod calls;
+mod catalog_watcher;
+mod databases;
+mod definitions;
 pub mod doctor;
-mod forward;
-mod history;
-mod node;
+mod forwarded_commands;
+mod health;
+mod identity;
+mod membership;
+mod peers;
+mod placement;
 mod planning;
-mod readiness;
-mod requests;
+mod recovery;
+mod replicas;
 mod routing;
-mod security;
-mod shard_map;
-mod start;
-mod stop;
-mod survey;
+mod status;
+mod tasks;
 pub mod trace_context;
-mod upkeep;
+mod verification;
+mod view;
+mod wording;
 
+pub use calls::Calls;
+pub use catalog_watcher::CatalogWatcher;
 pub use cirrus_replication::Timing;
-pub use history::{Follower, RestoreProgress, fuzz_position};
-pub use node::{ClusterNode, NodeConfig};
+pub use databases::Databases;
+pub use definitions::Definitions;
+pub use definitions::schedule_runner::ScheduleRunner;
+pub use definitions::schemas::MigrationProgress;
+pub use forwarded_commands::ForwardedCommands;
+pub use health::HealthSource;
+pub use identity::{FORMAT_VERSION as DATA_FORMAT, IdentityFile};
+pub use membership::registrar::Registrar;
+pub use membership::{CertifiedCluster, Membership, MembershipConfig};
+pub use peers::PeerClient;
+pub use placement::Placement;
+pub use placement::layout_editor::LayoutEditor;
+pub use placement::planner::Planner;
+pub use placement::reconciler::Reconciler;
 pub use planning::check_zone;
-pub use requests::MigrationProgress;
-pub use routing::Queued;
-pub use routing::{Route, Routed};
-pub use security::{ClusterKeys, KeyService, SecurityConfig};
-pub use upkeep::identity::FORMAT_VERSION as DATA_FORMAT;
+pub use recovery::peers::RecoveryPeers;
+pub use recovery::reconciliation::{Reconciliation, SecurityRecovery};
+pub use recovery::restore_lock::RestoreLock;
+pub use recovery::{ArchiveProbe, Recovery};
+pub use replicas::creation::ReplicaCreator;
+pub use replicas::expiry::ExpirySweep;
+pub use replicas::leftovers::LeftoverSweep;
+pub use replicas::reader::{REQUEST_TIMEOUT, ReplicaReader, check_cursor, read_page, user_of_entry};
+pub use replicas::removal::ReplicaRemoval;
+pub use replicas::split_reasons::SplitReasons;
+pub use replicas::trends::Trends;
+pub use routing::{Queued, Route, Routed, Router};
+pub use status::metrics::StatusMetrics;
+pub use status::survey::{Survey, Surveyor};
+pub use status::{LocalStatus, ReportedConfig};
+pub use tasks::{Cadence, Next, Task, Tasks, log_failure};
+pub use verification::Verifier;
+pub use view::{ClusterInfo, ClusterView};

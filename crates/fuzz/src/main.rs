@@ -28,7 +28,7 @@ const TARGETS: [(&str, Target); 19] = [
     ("link", cirrus_replication::fuzz_link),
     ("http", http),
     ("sphivedb", sphivedb),
-    ("position", cirrus_cluster::fuzz_position),
+    ("position", cirrus_history::fuzz_position),
     ("library", library),
     ("credentials", credentials),
     ("rules", rules),

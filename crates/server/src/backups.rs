@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cirrus_cluster::RestoreProgress;
+use cirrus_history::RestoreProgress;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::backups_server::Backups;
 use cirrus_proto::v1::{self, RestoreRequest, RestoreResponse};
@@ -38,10 +38,10 @@ handlers! {
         }
     }
 
-    create_backup CreateBackup(v1::CreateBackupRequest) -> v1::CreateBackupResponse: node;
-    get_backup_status GetBackupStatus(v1::GetBackupStatusRequest) -> v1::GetBackupStatusResponse: node;
-    schedule_backups ScheduleBackups(v1::ScheduleBackupsRequest) -> v1::ScheduleBackupsResponse: node;
-    stop_backups StopBackups(v1::StopBackupsRequest) -> v1::StopBackupsResponse: node;
+    create_backup CreateBackup(v1::CreateBackupRequest) -> v1::CreateBackupResponse: node.backups;
+    get_backup_status GetBackupStatus(v1::GetBackupStatusRequest) -> v1::GetBackupStatusResponse: node.backups;
+    schedule_backups ScheduleBackups(v1::ScheduleBackupsRequest) -> v1::ScheduleBackupsResponse: node.backups;
+    stop_backups StopBackups(v1::StopBackupsRequest) -> v1::StopBackupsResponse: node.backups;
 }
 
 impl BackupsService {
@@ -61,7 +61,7 @@ impl BackupsService {
         request: RestoreRequest,
     ) -> Result<ReceiverStream<Result<RestoreResponse, Status>>, Failure> {
         let observation = self.restore.begin();
-        let admitted = self.edge.node.check_speaks_for_cluster().and_then(|()| self.restores.admit());
+        let admitted = self.edge.node.cluster().check_speaks_for_cluster().and_then(|()| self.restores.admit());
         observation.answer(code_of(&admitted));
         let (admitted, node, mut stopping) = (admitted?, Arc::clone(&self.edge.node), self.stopping.clone());
         let (messages, stream) = mpsc::channel(1);
@@ -78,7 +78,7 @@ impl BackupsService {
                     _ = stops(&mut stopping) => {}
                 }
             };
-            let mut restoring = Box::pin(node.restore(request, &progress, cancelled));
+            let mut restoring = Box::pin(node.cluster_restore().restore(request, &progress, cancelled));
             let outcome = loop {
                 match tokio::time::timeout(PROGRESS_INTERVAL, &mut restoring).await {
                     Ok(outcome) => break outcome,

@@ -119,9 +119,11 @@ impl Watchers {
         let opening = async {
             let admitted = self.admission.admit_for(&watched.caller)?;
             self.edge.gate.check_with_latest(&watched.caller, Action::Read, watched.resource()).await?;
-            self.edge.node.check_speaks_for_cluster()?;
-            let following =
-                tokio::time::timeout(self.edge.deadlines.longest, self.edge.node.follow(request, has_databases));
+            self.edge.node.cluster().check_speaks_for_cluster()?;
+            let following = tokio::time::timeout(
+                self.edge.deadlines.longest,
+                self.edge.node.changes().follow(request, has_databases),
+            );
             let late = |_| Failure::new(Reason::DeadlineExceeded, "the stream's beginning was not found in time");
             Ok((admitted, following.await.map_err(late)??))
         };

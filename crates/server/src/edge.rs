@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_access::{Action, needs};
-use cirrus_cluster::{ClusterNode, Routed};
+use cirrus_cluster::Routed;
+use cirrus_node::ClusterNode;
 use cirrus_proto::internal::v1::{
     Caller, Command, CommandFailure, Query, QueryResult, Reply, command, query, query_result, reply,
 };
@@ -153,18 +154,23 @@ impl Edge {
         command: Command,
     ) -> Result<Routed<reply::Kind>, Failure> {
         let span = request_span(rpc.name(), shard_id, &command);
-        let routed =
-            self.node.command(shard_id, command, arrival.deadline, !arrival.forwarded).instrument(span).await?;
+        let routed = self
+            .node
+            .router()
+            .command(shard_id, command, arrival.deadline, !arrival.forwarded)
+            .instrument(span)
+            .await?
+            .map(|executed| executed.reply);
         Ok(Routed { value: reply_kind(routed.value)?, leader_address: routed.leader_address })
     }
 
     /// Validates a command, checks the rights of its caller if it has one, and returns its shard.
     pub(crate) fn route(&self, command: &Command) -> Result<u32, Failure> {
-        cirrus_engine::validate(command, &self.node.limits())?;
+        cirrus_engine::validate(command, &self.node.cluster().limits())?;
         if let Some(caller) = &command.caller {
             self.gate.rights().check(caller, |check| needs::of_command(command, check))?;
         }
-        self.node.shard_of_command(command)
+        self.node.router().shard_of_command(command)
     }
 
     /// Removes a database for a caller.
@@ -176,7 +182,7 @@ impl Edge {
         may_forward: bool,
     ) -> Result<Routed<()>, Failure> {
         self.gate.rights().check(caller, |check| check(Action::Write, needs::database(request.database.as_ref())?))?;
-        self.node.remove_database(caller, request, deadline, may_forward).await
+        self.node.databases().remove_database(caller, request, deadline, may_forward).await
     }
 
     /// Reads from one shard.
@@ -201,7 +207,7 @@ impl Edge {
         query: &Query,
         arrival: &Arrival,
     ) -> Result<Routed<QueryResult>, Failure> {
-        let routed = self.node.query(shard_id, query, arrival.deadline, !arrival.forwarded).await?;
+        let routed = self.node.router().query(shard_id, query, arrival.deadline, !arrival.forwarded).await?;
         match &arrival.outlet {
             Some(outlet)
                 if outlet.origin.place.waiting.is_full()
@@ -237,7 +243,7 @@ impl Edge {
             (outlet.origin.turn().await, Instant::now() + self.deadlines.default)
         };
         drop(aside);
-        self.node.query(shard_id, query, deadline, !arrival.forwarded).await
+        self.node.router().query(shard_id, query, deadline, !arrival.forwarded).await
     }
 }
 

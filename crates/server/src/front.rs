@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_cluster::ClusterNode;
+use cirrus_node::ClusterNode;
 use tonic_health::server::HealthReporter;
 
 use crate::admission::Admission;

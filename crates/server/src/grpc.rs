@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use cirrus_cluster::ClusterNode;
+use cirrus_node::ClusterNode;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::internal::v1::node_server::NodeServer;
 use cirrus_proto::v1::access_server::AccessServer;
@@ -175,6 +175,7 @@ impl Services {
         let headers = request.headers();
         let Some(receiver) = headers.get(RECEIVER_METADATA) else { return Ok(None) };
         self.node
+            .cluster()
             .check_receiver(receiver.as_bytes(), headers.get(CLUSTER_METADATA).map(http::HeaderValue::as_bytes))?;
         let Some(to) = headers.get(PASS_TO_METADATA) else { return Ok(None) };
         self.gate.check_member(place, headers, request.uri().path())?;
@@ -184,7 +185,7 @@ impl Services {
     /// Passes a request that the gate has let in to its service.
     fn dispatch(&mut self, caller: Caller, mut request: http::Request<Body>) -> Pending {
         if let Some(meant) = request.headers().get(CLUSTER_METADATA)
-            && let Err(failure) = self.node.check_cluster(meant.as_bytes())
+            && let Err(failure) = self.node.cluster().check_cluster(meant.as_bytes())
         {
             return refusal(failure);
         }

@@ -5,14 +5,14 @@
 /// | last word of a row | handler of the request |
 /// | --- | --- |
 /// | `shard` | the shard of the request's keys, which runs the command with the same name |
-/// | `node` | the method of `ClusterNode` with the same name |
+/// | `node.PART` | the method with the same name of that part of `ClusterNode` |
 /// | any other name | the service's method with that name |
 ///
 /// The braces contain the trait's other items, such as streaming methods.
 macro_rules! handlers {
     (
         $api:ident for $service:ident { $($others:tt)* }
-        $($method:ident $name:ident($request:ty) -> $response:ty: $answers:ident;)*
+        $($method:ident $name:ident($request:ty) -> $response:ty: $answers:ident $(.$part:ident)*;)*
     ) => {
         struct Rpcs {
             $($method: $crate::observation::Rpc,)*
@@ -34,7 +34,7 @@ macro_rules! handlers {
                 &self,
                 request: tonic::Request<$request>,
             ) -> Result<tonic::Response<$response>, tonic::Status> {
-                $crate::handlers::handlers!(@row $answers, self, request, $method, $name)
+                $crate::handlers::handlers!(@row $answers $(.$part)*, self, request, $method, $name)
             })*
         }
     };
@@ -43,9 +43,9 @@ macro_rules! handlers {
         let unwrap = |reply| if let reply::Kind::$name(response) = reply { Some(response) } else { None };
         $service.edge.command(&$service.rpcs.$method, $request, command::Kind::$name, unwrap).await
     }};
-    (@row node, $service:ident, $request:ident, $method:ident, $name:ident) => {{
+    (@row node $(.$part:ident)+, $service:ident, $request:ident, $method:ident, $name:ident) => {{
         let handle = |arrival: $crate::edge::Arrival, message| async move {
-            $service.edge.node.$method(message, arrival.deadline).await.map(cirrus_cluster::Routed::anywhere)
+            $service.edge.node$(.$part())+.$method(message, arrival.deadline).await.map(cirrus_cluster::Routed::anywhere)
         };
         $service.edge.unary(&$service.rpcs.$method, $request, handle).await
     }};

@@ -58,7 +58,7 @@ impl HistoryService {
     }
 
     fn admit(&self, caller: &Caller) -> Result<Admitted, Failure> {
-        self.edge.node.check_speaks_for_cluster()?;
+        self.edge.node.cluster().check_speaks_for_cluster()?;
         self.admission.admit_for(caller)
     }
 
@@ -81,7 +81,7 @@ impl HistoryService {
         arrival: Arrival,
         request: v1::HistoryGetRequest,
     ) -> Result<Routed<v1::HistoryGetResponse>, Failure> {
-        self.read(&arrival, Resource::Key(&request.key.clone()), self.edge.node.get_past(request)).await
+        self.read(&arrival, Resource::Key(&request.key.clone()), self.edge.node.past().get_past(request)).await
     }
 
     async fn query_past(
@@ -89,8 +89,12 @@ impl HistoryService {
         arrival: Arrival,
         request: v1::HistoryQueryRequest,
     ) -> Result<Routed<v1::HistoryQueryResponse>, Failure> {
-        self.read(&arrival, needs::database(request.database.clone().as_ref())?, self.edge.node.query_past(request))
-            .await
+        self.read(
+            &arrival,
+            needs::database(request.database.clone().as_ref())?,
+            self.edge.node.past().query_past(request),
+        )
+        .await
     }
 
     /// In the metrics, the request counts as answered once the stream is open.
@@ -114,7 +118,7 @@ impl HistoryService {
                 users.close();
             };
             let outcome = tokio::select! {
-                (outcome, ()) = futures::future::join(node.restore_users(request, finished), forwarding) => outcome,
+                (outcome, ()) = futures::future::join(node.user_restore().restore_users(request, finished), forwarding) => outcome,
                 () = messages.closed() => return,
                 failure = stops(&mut stopping) => Err(failure),
             };

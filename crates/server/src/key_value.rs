@@ -70,9 +70,9 @@ impl KeyValueService {
 
     async fn read(&self, arrival: Arrival, request: GetRequest) -> Result<Routed<GetResponse>, Failure> {
         let edge = &self.edge;
-        check_key(&request.key, &edge.node.limits())?;
+        check_key(&request.key, &edge.node.cluster().limits())?;
         check_consistency(request.consistency)?;
-        let shard_id = edge.node.shard_of(&request.key)?;
+        let shard_id = edge.node.router().shard_of(&request.key)?;
         let consistency = request.consistency;
         let span = read_span(self.rpcs.get.name(), shard_id);
         let routed = edge.query(shard_id, query::Kind::Get(request), consistency, &arrival).instrument(span).await?;

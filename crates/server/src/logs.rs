@@ -47,7 +47,7 @@ impl Logs {
     /// Starts a follower's stream. In the metrics, the request counts as answered once the stream is open.
     pub(crate) fn follow(&self, request: FollowLogsRequest) -> Result<Events, Failure> {
         let observation = self.rpc.begin();
-        let opened = self.edge.node.check_speaks_for_cluster().and_then(|()| self.open(request));
+        let opened = self.edge.node.cluster().check_speaks_for_cluster().and_then(|()| self.open(request));
         observation.answer(code_of(&opened));
         Ok(Box::pin(stream::unfold(Some(opened?), next)))
     }
@@ -55,7 +55,7 @@ impl Logs {
     fn open(&self, request: FollowLogsRequest) -> Result<Open, Failure> {
         let _admitted = self.admission.admit()?;
         check(&request)?;
-        let events = self.edge.node.follow_logs(request);
+        let events = self.edge.node.calls().follow_logs(request);
         Ok(Open { events, stopping: self.stopping.clone(), _admitted })
     }
 }

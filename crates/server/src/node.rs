@@ -50,9 +50,9 @@ impl NodeService {
         let (kind, applied_index) = match kind {
             Some(execute_request::Kind::Command(command)) => {
                 // The sender has validated the command with its own limits, but this node's limits may be different.
-                cirrus_engine::validate(&command, &self.edge.node.limits())?;
-                node.check_forwarded(shard_id, &command).await?;
-                let executed = node.command_with_index(shard_id, command, deadline, false).await?.value;
+                cirrus_engine::validate(&command, &self.edge.node.cluster().limits())?;
+                node.forwarded_commands().check_forwarded(shard_id, &command).await?;
+                let executed = node.router().command(shard_id, command, deadline, false).await?.value;
                 (execute_response::Kind::Reply(executed.reply), executed.applied_index)
             }
             Some(execute_request::Kind::Query(query)) => {
@@ -64,25 +64,35 @@ impl NodeService {
                 (execute_response::Kind::Result(routed.value), 0)
             }
             Some(execute_request::Kind::ListRunningCalls(_)) => {
-                (execute_response::Kind::ListRunningCalls(node.local_running_calls()), 0)
+                (execute_response::Kind::ListRunningCalls(node.calls().local_running_calls()), 0)
             }
             Some(execute_request::Kind::KillCall(request)) => {
-                (execute_response::Kind::KillCall(node.kill_call(request, deadline, false).await?), 0)
+                (execute_response::Kind::KillCall(node.calls().kill_call(request, deadline, false).await?), 0)
             }
             Some(execute_request::Kind::History(request)) => {
                 // Boxed, since the future of every forwarded request would otherwise be as large as this one.
-                (execute_response::Kind::History(Box::pin(node.answer_history(shard_id, request, deadline)).await?), 0)
+                (
+                    execute_response::Kind::History(
+                        Box::pin(node.reader().answer_history(shard_id, request, deadline)).await?,
+                    ),
+                    0,
+                )
             }
             Some(execute_request::Kind::Recovery(request)) => (
-                execute_response::Kind::Recovery(Box::pin(node.answer_recovery(shard_id, request, deadline)).await?),
+                execute_response::Kind::Recovery(
+                    Box::pin(node.recovery_peers().answer_recovery(shard_id, request, deadline)).await?,
+                ),
                 0,
             ),
             Some(execute_request::Kind::Archiving(request)) => {
-                (execute_response::Kind::Archiving(node.describe_archiving(request)), 0)
+                (execute_response::Kind::Archiving(node.archivers().describe_archiving(request)), 0)
             }
-            Some(execute_request::Kind::Security(request)) => {
-                (execute_response::Kind::Security(Box::pin(node.answer_security(request, deadline)).await?), 0)
-            }
+            Some(execute_request::Kind::Security(request)) => (
+                execute_response::Kind::Security(
+                    Box::pin(node.security().peers().answer_security(request, deadline)).await?,
+                ),
+                0,
+            ),
             None => return Err(Failure::invalid_field("kind", "one must be set")),
         };
         Ok(ExecuteResponse { kind: Some(kind), applied_index })
@@ -109,7 +119,7 @@ impl Node for NodeService {
         &self,
         request: Request<FollowLogsRequest>,
     ) -> Result<Response<Self::FollowLocalLogsStream>, Status> {
-        let messages = self.edge.node.follow_local_logs(&request.into_inner())?;
+        let messages = self.edge.node.calls().follow_local_logs(&request.into_inner())?;
         Ok(Response::new(messages.map_err(Status::from).boxed()))
     }
 
@@ -132,13 +142,13 @@ impl Node for NodeService {
 
     async fn greet(&self, request: Request<GreetRequest>) -> Result<Response<GreetResponse>, Status> {
         check_sender(request.extensions(), request.get_ref().from.as_ref())?;
-        Ok(Response::new(self.edge.node.greet(request.into_inner()).await?))
+        Ok(Response::new(self.edge.node.membership().greet(request.into_inner()).await?))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         check_sender(request.extensions(), request.get_ref().from.as_ref())?;
         let observation = self.join.begin();
-        let outcome = self.edge.node.join(request.into_inner()).await;
+        let outcome = self.edge.node.registrar().join(request.into_inner()).await;
         observation.answer(crate::edge::code_of(&outcome));
         Ok(Response::new(outcome?))
     }
@@ -147,7 +157,7 @@ impl Node for NodeService {
         &self,
         request: Request<DescribeReplicaRequest>,
     ) -> Result<Response<DescribeReplicaResponse>, Status> {
-        Ok(Response::new(self.edge.node.local_replica(request.into_inner().shard_id)))
+        Ok(Response::new(self.edge.node.verifier().local_replica(request.into_inner().shard_id)))
     }
 
     // This node sets no deadline, since hashing takes as long as reading the whole replica. Hashing stops when the caller disconnects.
@@ -156,7 +166,7 @@ impl Node for NodeService {
         request: Request<HashReplicaRequest>,
     ) -> Result<Response<HashReplicaResponse>, Status> {
         let observation = self.hash_replica.begin();
-        let outcome = self.edge.node.hash_replica(request.into_inner()).await;
+        let outcome = self.edge.node.verifier().hash_replica(request.into_inner()).await;
         observation.answer(crate::edge::code_of(&outcome));
         Ok(Response::new(outcome?))
     }

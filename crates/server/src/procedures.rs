@@ -53,20 +53,20 @@ handlers! {
         }
     }
 
-    upload_library UploadLibrary(UploadLibraryRequest) -> UploadLibraryResponse: node;
-    activate_library ActivateLibrary(ActivateLibraryRequest) -> ActivateLibraryResponse: node;
-    rollback_library RollbackLibrary(RollbackLibraryRequest) -> RollbackLibraryResponse: node;
-    set_library_limits SetLibraryLimits(SetLibraryLimitsRequest) -> SetLibraryLimitsResponse: node;
-    list_libraries ListLibraries(ListLibrariesRequest) -> ListLibrariesResponse: node;
-    list_library_versions ListLibraryVersions(ListLibraryVersionsRequest) -> ListLibraryVersionsResponse: node;
-    get_library GetLibrary(GetLibraryRequest) -> GetLibraryResponse: node;
-    delete_library DeleteLibrary(DeleteLibraryRequest) -> DeleteLibraryResponse: node;
+    upload_library UploadLibrary(UploadLibraryRequest) -> UploadLibraryResponse: node.definitions;
+    activate_library ActivateLibrary(ActivateLibraryRequest) -> ActivateLibraryResponse: node.definitions;
+    rollback_library RollbackLibrary(RollbackLibraryRequest) -> RollbackLibraryResponse: node.definitions;
+    set_library_limits SetLibraryLimits(SetLibraryLimitsRequest) -> SetLibraryLimitsResponse: node.definitions;
+    list_libraries ListLibraries(ListLibrariesRequest) -> ListLibrariesResponse: node.definitions;
+    list_library_versions ListLibraryVersions(ListLibraryVersionsRequest) -> ListLibraryVersionsResponse: node.definitions;
+    get_library GetLibrary(GetLibraryRequest) -> GetLibraryResponse: node.definitions;
+    delete_library DeleteLibrary(DeleteLibraryRequest) -> DeleteLibraryResponse: node.definitions;
     call Call(CallRequest) -> CallResponse: run;
     list_running_calls ListRunningCalls(ListRunningCallsRequest) -> ListRunningCallsResponse: running;
     kill_call KillCall(KillCallRequest) -> KillCallResponse: kill;
     schedule_procedure ScheduleProcedure(ScheduleProcedureRequest) -> ScheduleProcedureResponse: schedule;
-    list_schedules ListSchedules(ListSchedulesRequest) -> ListSchedulesResponse: node;
-    delete_schedule DeleteSchedule(DeleteScheduleRequest) -> DeleteScheduleResponse: node;
+    list_schedules ListSchedules(ListSchedulesRequest) -> ListSchedulesResponse: node.definitions;
+    delete_schedule DeleteSchedule(DeleteScheduleRequest) -> DeleteScheduleResponse: node.definitions;
 }
 
 impl ProceduresService {
@@ -82,11 +82,11 @@ impl ProceduresService {
         // A node that does not answer must not use up the whole deadline.
         let patience = arrival.deadline.saturating_duration_since(Instant::now()) / 2;
         let bound = Instant::now() + patience.min(PATIENCE);
-        Ok(Routed::anywhere(self.edge.node.list_running_calls(bound).await))
+        Ok(Routed::anywhere(self.edge.node.calls().list_running_calls(bound).await))
     }
 
     async fn kill(&self, arrival: Arrival, request: KillCallRequest) -> Result<Routed<KillCallResponse>, Failure> {
-        self.edge.node.kill_call(request, arrival.deadline, true).await.map(Routed::anywhere)
+        self.edge.node.calls().kill_call(request, arrival.deadline, true).await.map(Routed::anywhere)
     }
 
     async fn schedule(
@@ -97,7 +97,7 @@ impl ProceduresService {
         // Check the call now, for example whether all its keys are in one shard. Otherwise its errors would only appear when the call is
         // due. Nobody may schedule a call that it could not make itself.
         self.edge.route(&Command::of(&arrival.caller, command::Kind::Call(schedules::call(&request))))?;
-        self.edge.node.schedule_procedure(request, arrival.deadline).await.map(Routed::anywhere)
+        self.edge.node.definitions().schedule_procedure(request, arrival.deadline).await.map(Routed::anywhere)
     }
 
     /// Runs a call. The call is a read if the procedure is declared read-only, or if the request sets a consistency. All other calls, and

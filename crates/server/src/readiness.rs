@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_cluster::ClusterNode;
+use cirrus_node::ClusterNode;
 use tokio::sync::watch;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -53,18 +53,18 @@ impl State {
 /// Updates the state regularly, until the node stops. If the node is shut out of its cluster, ends all streams, so that their clients move.
 pub(crate) async fn follow(node: Arc<ClusterNode>, state: watch::Sender<State>, ends_streams: watch::Sender<bool>) {
     loop {
-        if node.check_speaks_for_cluster().is_err() {
+        if node.cluster().check_speaks_for_cluster().is_err() {
             ends_streams.send_replace(true);
         }
-        let seen = match node.failed() {
+        let seen = match node.replication().failed() {
             Some(fault) => State::Failed(fault),
-            None => node.not_ready().map_or(State::Ready, State::NotReady),
+            None => node.status().not_ready().map_or(State::Ready, State::NotReady),
         };
         if *state.borrow() == State::Stopping {
             return;
         }
         let pause = if seen == State::Ready {
-            READY_LOOK_INTERVAL + READY_LOOK_PER_SHARD * node.shard_count()
+            READY_LOOK_INTERVAL + READY_LOOK_PER_SHARD * node.router().shard_count()
         } else {
             LOOK_INTERVAL
         };

@@ -4,9 +4,10 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use cirrus_cluster::{ClusterNode, NodeConfig, SecurityConfig};
 use cirrus_machine::Machine;
+use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_proto::Failure;
+use cirrus_security::SecurityConfig;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;

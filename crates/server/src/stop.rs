@@ -11,7 +11,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use cirrus_cluster::ClusterNode;
+use cirrus_node::ClusterNode;
 use cirrus_proto::{Failure, Reason};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};

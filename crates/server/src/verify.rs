@@ -56,7 +56,7 @@ impl Verifications {
             let mut silent = BTreeMap::new();
             for shard_id in shard_ids {
                 let verified = tokio::select! {
-                    verified = edge.node.verify_shard(shard_id, rate, &mut silent) => verified,
+                    verified = edge.node.verifier().verify_shard(shard_id, rate, &mut silent) => verified,
                     () = show_life(shard_id, &messages) => return,
                     stopping = stops(&mut stopping) => {
                         // If this fails, the client has left and needs no answer.
@@ -74,7 +74,7 @@ impl Verifications {
 
     /// Returns the shards to verify and the rate, or fails if the request is invalid.
     fn check(&self, request: VerifyRequest) -> Result<(Vec<u32>, u64), Failure> {
-        let last = self.edge.node.shard_map()?.shard_count();
+        let last = self.edge.node.router().shard_map()?.shard_count();
         let shard_ids: Vec<u32> = match &request.shard_ids[..] {
             [] => (cirrus_evaluator::catalog::CATALOG_SHARD..=last).collect(),
             some if some.len() > last as usize + 1 => {

@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
-use cirrus_cluster::{ClusterKeys, ClusterNode, NodeConfig};
 use cirrus_machine::Machine;
+use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_proto::CATALOG_SHARD;
+use cirrus_security::ClusterKeys;
 use cirrus_server::{ServerConfig, SimulatedNode};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -256,7 +257,7 @@ impl NodeHost {
             Started::Starting => Some("starts".to_owned()),
             Started::Failed(problem) => Some(format!("failed: {problem}")),
             Started::Stopped => Some("has stopped".to_owned()),
-            Started::Runs(node) => process.look(|| node.not_ready()),
+            Started::Runs(node) => process.look(|| node.status().not_ready()),
         }
     }
 

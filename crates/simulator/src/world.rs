@@ -271,7 +271,7 @@ impl World {
                         self.damaged.remove(&id);
                     }
                     // If the node cannot go on, its supervisor starts it again.
-                    node.failed()
+                    node.replication().failed()
                 }
             };
             if let Some(problem) = problem.filter(|_| self.nodes[index].process.is_some()) {

@@ -5,7 +5,7 @@ use cirrus_proto::v1::NodeState;
 use cirrus_proto::{Failure, Reason, counted};
 
 use super::Draft;
-use crate::readiness::listed;
+use crate::wording::listed;
 
 /// Far more versions of one schema, or schedules, than a cluster ever has.
 const LOST_NUMBERS_MAX: u64 = 1_000_000;

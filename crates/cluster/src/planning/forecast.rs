@@ -3,7 +3,8 @@
 use cirrus_proto::settings::{MOVES_MAX, TRANSFER_MIB_PER_SECOND};
 use cirrus_proto::v1::{Move, Plan};
 
-use super::{Draft, named_shards};
+use super::Draft;
+use crate::wording::named_shards;
 
 /// The time that a move takes apart from copying, in milliseconds: for its steps, and for the reports about them.
 const MOVE_OVERHEAD_MS: u64 = 1500;

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use cirrus_evaluator::catalog::CATALOG_SHARD;
+use cirrus_proto::CATALOG_SHARD;
 use cirrus_proto::internal::v1::ShardLayout;
 
 use super::Draft;

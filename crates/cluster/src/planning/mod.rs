@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::catalog::CATALOG_SHARD;
+use cirrus_proto::CATALOG_SHARD;
 use cirrus_proto::internal::v1::{NodeLayout, ShardLayout, StoredLayout};
 use cirrus_proto::settings::{MOVES_MAX, REPLACE_AFTER_SECONDS};
 use cirrus_proto::v1::{Move, NodeState, SlotRange};
@@ -334,17 +334,5 @@ fn describe(moving: &Move) -> String {
         (0, to) => format!("shard {shard_id}: the copy to node {to}"),
         (from, 0) => format!("shard {shard_id}: the removal from node {from}"),
         (from, to) => format!("shard {shard_id}: the move from node {from} to node {to}"),
-    }
-}
-
-/// Names shards in a sentence, as "shard 4" or "shards 1, 4 and 7". Shortens a long list.
-pub(crate) fn named_shards(shard_ids: &[u32]) -> String {
-    const NAMED_MAX: usize = 12;
-    let ids: Vec<u64> = shard_ids.iter().take(NAMED_MAX).map(|id| u64::from(*id)).collect();
-    let listed = crate::readiness::listed(&ids);
-    match shard_ids.len() {
-        1 => format!("shard {listed}"),
-        ..=NAMED_MAX => format!("shards {listed}"),
-        count => format!("{count} shards (among them {listed})"),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cirrus_evaluator::catalog::CATALOG_SHARD;
+use cirrus_proto::CATALOG_SHARD;
 use cirrus_proto::v1::Move;
 
 use super::{CATALOG_VOTERS_MAX, Draft, ShardFacts};

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cirrus_evaluator::catalog::CATALOG_SHARD;
+use cirrus_proto::CATALOG_SHARD;
 use cirrus_proto::internal::v1::SplitShard;
 use cirrus_replication::{Connectivity, Node, ShardReport};
 

@@ -81,3 +81,32 @@ pub(super) fn stop_after_recovery(recoveries: u64, transaction: &mut Transaction
     backups.version = (backups.version + 1).max(u64::from(recoveries as u16) << CHANGE_BITS);
     write(&backups, transaction)
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use cirrus_engine::{MemoryView, ShardHead};
+    use cirrus_proto::limits::Limits;
+
+    use super::*;
+
+    #[test]
+    fn a_change_needs_the_current_version_and_a_recovery_leaps_over_the_lost_ones() {
+        let (view, limits) = (MemoryView::new(), Limits::default());
+        let mut transaction = Transaction::new(&view, ShardHead::default(), &limits);
+        let cluster = pb::StoredCluster { feature_level: feature_level::LAYOUT, ..Default::default() };
+        transaction.write(Table::Catalog, Bytes::from_static(CLUSTER_KEY), cluster.encode_to_vec().into()).unwrap();
+        let change = |version, urls| {
+            let backups =
+                StoredBackups { version, targets: vec![pb::BackupTarget::default(); urls], recent: Vec::new() };
+            pb::ChangeBackups { backups: Some(backups), events: Vec::new() }
+        };
+        change_backups(&change(0, 1), &mut transaction).unwrap();
+        assert_eq!(change_backups(&change(0, 2), &mut transaction).unwrap_err().reason, Reason::NotReady);
+        assert_eq!(change_backups(&change(1, 3), &mut transaction).unwrap_err().reason, Reason::InvalidField);
+        stop_after_recovery(1, &mut transaction).unwrap();
+        let stored = read(&transaction).unwrap();
+        assert!(stored.targets.is_empty() && stored.version > u64::from(u32::MAX), "{stored:?}");
+    }
+}

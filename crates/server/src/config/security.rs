@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use cirrus_cluster::ClusterKeys;
+use cirrus_security::ClusterKeys;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

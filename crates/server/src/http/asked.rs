@@ -6,7 +6,8 @@ use axum::body::Bytes;
 use axum::extract::connect_info::ConnectInfo;
 use axum::extract::{FromRequest, FromRequestParts as _, Request};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
-use cirrus_cluster::{ClusterNode, trace_context};
+use cirrus_cluster::trace_context;
+use cirrus_node::ClusterNode;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::RequestId;
 use cirrus_proto::{Failure, Reason};
@@ -46,7 +47,7 @@ impl Gateway {
 
     /// Returns the current limits on bodies, which follow the cluster's settings.
     fn bodies(&self) -> WholeBodies {
-        let limits = self.services.get().map(|services| services.node.limits());
+        let limits = self.services.get().map(|services| services.node.cluster().limits());
         let bytes_max = limits.map_or(self.bodies.bytes_max, |limits| limits.value_bytes.max(limits.write_set_bytes));
         WholeBodies { bytes_max, incoming: Arc::clone(&self.bodies.incoming) }
     }

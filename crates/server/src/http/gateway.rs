@@ -45,8 +45,8 @@ pub(crate) fn router(gateway: Gateway) -> Router {
 async fn status(asked: Asked) -> Result<impl IntoResponse, Problem> {
     asked.parameters.end()?;
     let node = &asked.services()?.node;
-    node.check_speaks_for_cluster()?;
-    Ok(keys::json_line(&cirrus_proto::status::to_json(&node.status_in(StatusScope::Cluster).await)))
+    node.cluster().check_speaks_for_cluster()?;
+    Ok(keys::json_line(&cirrus_proto::status::to_json(&node.surveyor().status_in(StatusScope::Cluster).await)))
 }
 
 async fn describe() -> impl IntoResponse {

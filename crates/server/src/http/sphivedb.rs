@@ -155,7 +155,8 @@ async fn serve(
 async fn run(edge: &Edge, caller: &Caller, call: &Call, deadline: Instant) -> Result<Answer, Failure> {
     let id = call.database();
     let dbname = id.dbname.to_ascii_lowercase();
-    let (dbfile_offered, dbname_offered) = edge.node.sphivedb_offers(id.dbfile, &dbname, deadline).await?;
+    let (dbfile_offered, dbname_offered) =
+        edge.node.definitions().sphivedb_offers(id.dbfile, &dbname, deadline).await?;
     // `check_offered` expects the range of dbfiles that may be used. If the request's dbfile is one of them, this range contains only that
     // one. Otherwise it contains only a different one.
     let offered = if dbfile_offered { id.dbfile } else { !id.dbfile };
@@ -173,7 +174,8 @@ async fn run(edge: &Edge, caller: &Caller, call: &Call, deadline: Instant) -> Re
             let execute = SqlExecute { request: Some(request), scripts: true, types_as_written: true };
             let command = Command::of(caller, command::Kind::SqlExecute(execute));
             let shard_id = edge.route(&command)?;
-            let routed = edge.node.command(shard_id, command, deadline, true).await?;
+            let routed =
+                edge.node.router().command(shard_id, command, deadline, true).await?.map(|executed| executed.reply);
             match reply_kind(routed.value)? {
                 reply::Kind::SqlExecute(response) => Ok(Answer::Executed(result_sets(response.results)?)),
                 _ => Err(mismatched_reply()),

@@ -85,7 +85,7 @@ impl Pipelines {
 
     /// Opens a pipeline for a stream of requests.
     pub(crate) fn open(self: &Arc<Self>, request: Request<Streaming<PipelineRequest>>) -> Result<Pipeline, Failure> {
-        self.edge.node.check_speaks_for_cluster()?;
+        self.edge.node.cluster().check_speaks_for_cluster()?;
         let caller = caller_of(request.extensions());
         let admitted = self.admission.admit_for(&caller)?;
         let forwarded = is_forwarded(request.metadata());
@@ -123,23 +123,23 @@ impl Shards for Routes {
                 edge.gate.rights().check(&self.caller, |check| needs::of_command(command, check)).map(|()| shard_id)
             }
             Operation::Get(get) => {
-                check_key(&get.key, &edge.node.limits())?;
+                check_key(&get.key, &edge.node.cluster().limits())?;
                 check_consistency(get.consistency)?;
-                edge.node.shard_of(&get.key)
+                edge.node.router().shard_of(&get.key)
             }
         }
     }
 
     fn shard_count(&self) -> u32 {
-        self.pipelines.edge.node.shard_count()
+        self.pipelines.edge.node.router().shard_count()
     }
 
     fn map(&self) -> Option<Arc<ShardMap>> {
-        self.pipelines.edge.node.shard_map().ok()
+        self.pipelines.edge.node.router().shard_map().ok()
     }
 
     fn awaits_leader(&self, shard_id: u32) -> bool {
-        self.pipelines.edge.node.awaits_leader(shard_id)
+        self.pipelines.edge.node.router().awaits_leader(shard_id)
     }
 
     fn has_room(&self) -> bool {
@@ -152,7 +152,7 @@ impl Shards for Routes {
 
     fn open(&self, leader: &Recipient, requests: mpsc::UnboundedReceiver<PipelineRequest>) -> Opening {
         let channel = self.pipelines.channels.to(leader);
-        let request = self.pipelines.edge.node.forwarded(&self.caller, UnboundedReceiverStream::new(requests));
+        let request = self.pipelines.edge.node.router().forwarded(&self.caller, UnboundedReceiverStream::new(requests));
         Box::pin(async move {
             let answers: Answers = key_value_client(channel).pipeline(request).await?.into_inner().boxed();
             Ok(answers)
@@ -192,9 +192,9 @@ fn run(edge: &Arc<Edge>, caller: &Caller, job: Job) -> impl Future<Output = Outc
                 Ok(executed) => {
                     reply_kind(executed.reply).and_then(|reply| response_of(reply).ok_or_else(mismatched_reply))
                 }
-                Err(failure) if failure.reason == Reason::NotLeader => Err(edge.node.elsewhere(shard_id)),
+                Err(failure) if failure.reason == Reason::NotLeader => Err(edge.node.router().elsewhere(shard_id)),
                 Err(failure) => {
-                    edge.node.learn_split(&failure);
+                    edge.node.router().learn_split(&failure);
                     Err(failure)
                 }
             },
@@ -218,8 +218,9 @@ fn submit(
 ) -> Result<Queued, Failure> {
     let _entered = request_span(rpc, shard_id, &command).entered();
     edge.node
+        .router()
         .submit(shard_id, Command { caller: Some(caller.clone()), ..command }, deadline)
-        .unwrap_or_else(|| Err(edge.node.elsewhere(shard_id)))
+        .unwrap_or_else(|| Err(edge.node.router().elsewhere(shard_id)))
 }
 
 async fn read(

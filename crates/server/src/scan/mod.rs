@@ -100,7 +100,7 @@ impl Scans {
         let outlet = origin.map(|origin| Outlet { origin, deadline_stated: deadline.is_some(), admitted: false });
         let request = request.into_inner();
         check_consistency(request.consistency)?;
-        let limits = &self.edge.node.limits();
+        let limits = &self.edge.node.cluster().limits();
         let range = KeyRange::of(&request, limits)?;
         let (rights, prefix) = (self.edge.gate.rights(), needs::common_prefix(&range.start, &range.end));
         rights.check(&caller, |check| check(Action::Read, Resource::Prefix(prefix)))?;
@@ -109,7 +109,7 @@ impl Scans {
             let claim = Claim::of_caller(Some(&caller), user);
             drop(self.edge.node.evaluators().shares().enter_now(claim, &rights.policy())?);
         }
-        let map = self.edge.node.shard_map()?;
+        let map = self.edge.node.router().shard_map()?;
         let shard_ids = if range.is_empty() { Vec::new() } else { (1..=map.shard_count()).collect() };
         let page = PageSize { pairs: limits.scan_page_pairs, bytes: limits.scan_page_bytes };
         let source = ShardPages {
@@ -172,10 +172,10 @@ async fn send_pages(
 
 impl PageSource for ShardPages {
     fn follow_splits(&mut self, failure: Failure) -> Result<Vec<(u32, u32)>, Failure> {
-        if !self.edge.node.has_newer_map(&self.map, &failure) {
+        if !self.edge.node.router().has_newer_map(&self.map, &failure) {
             return Err(failure);
         }
-        let before = std::mem::replace(&mut self.map, self.edge.node.shard_map()?);
+        let before = std::mem::replace(&mut self.map, self.edge.node.router().shard_map()?);
         let new = self.map.shards().skip(before.shard_count() as usize);
         Ok(new.map(|(shard_id, slots)| (before.find(slots.first).0, shard_id)).collect())
     }

@@ -37,7 +37,7 @@ handlers! {
     change_access ChangeAccess(v1::ChangeAccessRequest) -> v1::ChangeAccessResponse: change;
     create_token CreateToken(v1::CreateTokenRequest) -> v1::CreateTokenResponse: sign;
     test_access TestAccess(v1::TestAccessRequest) -> v1::TestAccessResponse: explain;
-    get_usage GetUsage(v1::GetUsageRequest) -> v1::GetUsageResponse: node;
+    get_usage GetUsage(v1::GetUsageRequest) -> v1::GetUsageResponse: node.security.usage;
 }
 
 impl AccessService {
@@ -50,7 +50,7 @@ impl AccessService {
         arrival: Arrival,
         _: v1::GetAccessRequest,
     ) -> Result<Routed<v1::GetAccessResponse>, Failure> {
-        self.edge.node.learn_rights(arrival.deadline).await?;
+        self.edge.node.security().records().learn_rights(arrival.deadline).await?;
         let policy = self.edge.gate.rights().policy();
         let accounts = policy.stored().accounts.iter().map(|(name, account)| Account {
             name: name.clone(),
@@ -72,7 +72,13 @@ impl AccessService {
         request: v1::ChangeAccessRequest,
     ) -> Result<Routed<v1::ChangeAccessResponse>, Failure> {
         let change = request.change.ok_or_else(|| Failure::invalid_field("change", "one must be set"))?;
-        self.edge.node.change_access(&arrival.caller, change, arrival.deadline).await.map(Routed::anywhere)
+        self.edge
+            .node
+            .security()
+            .access()
+            .change_access(&arrival.caller, change, arrival.deadline)
+            .await
+            .map(Routed::anywhere)
     }
 
     /// Returns another account as a caller, if the caller may act for it.
@@ -99,7 +105,7 @@ impl AccessService {
             parent.epoch = policy.account(&parent.name).map_or(0, |account| account.epoch);
         }
         let id = rand::random::<u64>().max(1);
-        let caller = token::derive(&parent, &request, id, node.now_ms())?;
+        let caller = token::derive(&parent, &request, id, node.cluster().now_ms())?;
         if let Some(role) =
             request.only_roles.iter().find(|role| !self.edge.gate.rights().policy().roles_of(&parent).contains(role))
         {
@@ -108,7 +114,7 @@ impl AccessService {
                 format!("{} does not have the role {:?}", parent.label(), format!("{role:.64}")),
             ));
         }
-        let token = token::sign(&node.signing_key(arrival.deadline).await?, &caller);
+        let token = token::sign(&node.security().access().signing_key(arrival.deadline).await?, &caller);
         Ok(Routed::anywhere(v1::CreateTokenResponse { token, id, expires_at_ms: caller.expires_at_ms }))
     }
 
@@ -123,7 +129,7 @@ impl AccessService {
             Some(Subject::Account(name)) => self.impersonate(&arrival, name, "a test").await?,
         };
         let policy = self.edge.gate.rights().policy();
-        let (allowed, rule) = match policy.check_caller(&subject, || self.edge.node.now_ms()) {
+        let (allowed, rule) = match policy.check_caller(&subject, || self.edge.node.cluster().now_ms()) {
             Err(failure) => (false, failure.message),
             Ok(()) if request.action.is_empty() => (true, String::new()),
             Ok(()) => self.decide(&policy, &subject, &request)?,

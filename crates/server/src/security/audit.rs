@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_access::{Action, AuditLevel, Resource};
-use cirrus_cluster::ClusterNode;
 use cirrus_machine::threads;
+use cirrus_node::ClusterNode;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::{AuditEvent, FollowAuditRequest, FollowAuditResponse};
 use cirrus_proto::{Failure, Reason};
@@ -70,8 +70,11 @@ impl AuditLog {
 
     /// Writes and sends the waiting events. Returns whether there were any.
     pub(crate) async fn flush(&self, prunes: bool) -> Result<bool, Failure> {
-        let (mut files, audit, now_ms) =
-            (self.files.clone().lock_owned().await, self.node.evaluators().rights().audit(), self.node.now_ms());
+        let (mut files, audit, now_ms) = (
+            self.files.clone().lock_owned().await,
+            self.node.evaluators().rights().audit(),
+            self.node.cluster().now_ms(),
+        );
         let mut queued = audit.take(now_ms);
         if queued.is_empty() && !prunes {
             return Ok(false);

@@ -21,13 +21,13 @@ pub(crate) struct SecurityService {
 handlers! {
     Security for SecurityService {}
 
-    get_security_status GetSecurityStatus(v1::GetSecurityStatusRequest) -> v1::GetSecurityStatusResponse: node;
+    get_security_status GetSecurityStatus(v1::GetSecurityStatusRequest) -> v1::GetSecurityStatusResponse: node.security.peers;
     invite_node InviteNode(v1::InviteNodeRequest) -> v1::InviteNodeResponse: invite;
     enroll Enroll(v1::EnrollRequest) -> v1::EnrollResponse: redeem;
     issue_certificate IssueCertificate(v1::IssueCertificateRequest) -> v1::IssueCertificateResponse: issue;
-    rotate_authority RotateAuthority(v1::RotateAuthorityRequest) -> v1::RotateAuthorityResponse: node;
-    rotate_cluster_keys RotateClusterKeys(v1::RotateClusterKeysRequest) -> v1::RotateClusterKeysResponse: node;
-    forget_cluster_key ForgetClusterKey(v1::ForgetClusterKeyRequest) -> v1::ForgetClusterKeyResponse: node;
+    rotate_authority RotateAuthority(v1::RotateAuthorityRequest) -> v1::RotateAuthorityResponse: node.security.certificates;
+    rotate_cluster_keys RotateClusterKeys(v1::RotateClusterKeysRequest) -> v1::RotateClusterKeysResponse: node.security.key_rings;
+    forget_cluster_key ForgetClusterKey(v1::ForgetClusterKeyRequest) -> v1::ForgetClusterKeyResponse: node.security.key_rings;
     erase_users EraseUsers(v1::EraseUsersRequest) -> v1::EraseUsersResponse: erase;
 }
 
@@ -47,7 +47,7 @@ impl SecurityService {
         request: v1::InviteNodeRequest,
     ) -> Result<Routed<v1::InviteNodeResponse>, Failure> {
         self.note(&arrival.caller, &format!("invite node {}", request.node_id))?;
-        self.edge.node.invite_node(request, arrival.deadline).await.map(Routed::anywhere)
+        self.edge.node.security().certificates().invite_node(request, arrival.deadline).await.map(Routed::anywhere)
     }
 
     async fn redeem(
@@ -55,7 +55,7 @@ impl SecurityService {
         arrival: Arrival,
         request: v1::EnrollRequest,
     ) -> Result<Routed<v1::EnrollResponse>, Failure> {
-        let enrolled = self.edge.node.enroll(request, arrival.deadline).await;
+        let enrolled = self.edge.node.security().certificates().enroll(request, arrival.deadline).await;
         let refused =
             |failure: &Failure| self.edge.gate.rights().note_refused(&arrival.caller, "Security/Enroll", failure);
         let (node_id, issued) = enrolled.inspect_err(refused)?;
@@ -70,7 +70,7 @@ impl SecurityService {
     ) -> Result<Routed<v1::IssueCertificateResponse>, Failure> {
         self.note(&arrival.caller, &format!("a certificate for {}", request.account))?;
         Ok(Routed::anywhere(v1::IssueCertificateResponse {
-            certificate: Some(self.edge.node.issue_certificate(request)?),
+            certificate: Some(self.edge.node.security().certificates().issue_certificate(request)?),
         }))
     }
 
@@ -84,7 +84,7 @@ impl SecurityService {
             self.note(&arrival.caller, &format!("erase user {}", String::from_utf8_lossy(user)))?;
         }
         let node = Arc::clone(&self.edge.node);
-        let erasing = tokio::spawn(async move { node.erase_users(request).await });
+        let erasing = tokio::spawn(async move { node.security().erasure().erase_users(request).await });
         erasing.await.map_err(Failure::internal)?.map(Routed::anywhere)
     }
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_access::{ADMINISTRATOR, Action, Resource, sha256, token, unauthenticated};
-use cirrus_cluster::ClusterNode;
 use cirrus_evaluator::Rights;
+use cirrus_node::ClusterNode;
 use cirrus_proto::internal::v1::{Caller, CallerKind};
 use cirrus_proto::{CALLER_METADATA, Failure, NODE_METADATA, Reason, TOKEN_METADATA, TOKEN_PREFIX};
 use cirrus_tls::Holder;
@@ -104,7 +104,7 @@ impl Gate {
     pub(crate) async fn pass(&self, place: Option<&Place>, headers: &HeaderMap, path: &str) -> Result<Caller, Failure> {
         // The cluster gets its roles only after this request, so the certificate of its first administrator must do.
         if path == FINALIZE_UPGRADE
-            && self.node.awaits_finalization()
+            && self.node.security().state().awaits_finalization()
             && matches!(self.holder(place), Ok(Some(Holder::Account { name, .. })) if name == ADMINISTRATOR)
         {
             return Ok(Caller::account(ADMINISTRATOR));
@@ -138,7 +138,7 @@ impl Gate {
 
     pub(crate) async fn learn_rights(&self, caller: &Caller) -> Result<(), Failure> {
         if self.rights().policy().is_enforced() && caller.kind() != CallerKind::Node {
-            self.node.learn_rights(Instant::now() + LEARN_BOUND).await?;
+            self.node.security().records().learn_rights(Instant::now() + LEARN_BOUND).await?;
         }
         Ok(())
     }
@@ -177,7 +177,7 @@ impl Gate {
     }
 
     fn check_transport(&self, place: Option<&Place>) -> Result<(), Failure> {
-        if self.node.security_config().needs_tls && place.is_none_or(|place| place.tls.get().is_none()) {
+        if self.node.security().config().needs_tls && place.is_none_or(|place| place.tls.get().is_none()) {
             return Err(unauthenticated(
                 "this node needs TLS. For `cirrus`, set CIRRUS_CREDENTIALS to a directory with the cluster's ca.crt",
             ));
@@ -190,7 +190,7 @@ impl Gate {
         let Some((cluster_id, holder)) = place.and_then(Place::certificate).and_then(|own| own.names.as_ref()) else {
             return Ok(None);
         };
-        if Some(cluster_id) != self.node.security_config().cluster_id.as_ref() {
+        if Some(cluster_id) != self.node.security().config().cluster_id.as_ref() {
             return Err(unauthenticated(format!("the certificate is for cluster {cluster_id}")));
         }
         Ok(Some(holder))
@@ -201,7 +201,7 @@ impl Gate {
         self.check_transport(place)?;
         let node_id = match self.holder(place)? {
             Some(Holder::Node(node_id)) => *node_id,
-            _ if !self.node.security_config().needs_tls => return Ok(()),
+            _ if !self.node.security().config().needs_tls => return Ok(()),
             _ => return Err(Failure::new(Reason::PermissionDenied, "this method is only for the cluster's nodes")),
         };
         if headers
@@ -213,7 +213,7 @@ impl Gate {
                 format!("the certificate is that of node {node_id}, not of the sender"),
             ));
         }
-        if need == Need::Member && !self.node.is_member(node_id) {
+        if need == Need::Member && !self.node.cluster().is_member(node_id) {
             return Err(Failure::new(Reason::WrongCluster, format!("node {node_id} is no member of this cluster")));
         }
         Ok(())
@@ -228,7 +228,8 @@ impl Gate {
 
     /// Whether a connection may be a link. A removed node passes here, so that the link can refuse it with the reason.
     pub(crate) fn admits_link(&self, place: &Place) -> bool {
-        let was_removed = place.certificate().and_then(|own| own.node_id()).is_some_and(|id| self.node.was_removed(id));
+        let was_removed =
+            place.certificate().and_then(|own| own.node_id()).is_some_and(|id| self.node.cluster().was_removed(id));
         let need = if was_removed { Need::Node } else { Need::Member };
         self.noted("a link", self.check_node(Some(place), &HeaderMap::new(), need)).is_ok()
     }
@@ -245,7 +246,7 @@ impl Gate {
                 return Ok(Some(Caller { epoch: *epoch, expires_at_ms, ..Caller::account(name) }));
             }
             Some(Holder::Node(node_id)) => self.check_node(place, headers, Need::Member).map(|()| Some(*node_id))?,
-            _ if self.node.security_config().needs_tls => None,
+            _ if self.node.security().config().needs_tls => None,
             _ => headers.get(NODE_METADATA).and_then(|stated| stated.to_str().ok()?.parse().ok()),
         };
         let Some(node_id) = node_id else { return Ok(Some(Caller::default())) };
@@ -276,11 +277,11 @@ impl Gate {
     /// Returns the caller of one of the cluster's tokens, or of a JWT.
     pub(super) fn verify_token(&self, text: &str) -> Result<Caller, Failure> {
         match &self.provider {
-            Some(provider) if !text.starts_with(TOKEN_PREFIX) => provider.verify(text, self.node.now_ms()),
+            Some(provider) if !text.starts_with(TOKEN_PREFIX) => provider.verify(text, self.node.cluster().now_ms()),
             _ => {
-                let secrets = self.node.secrets()?;
+                let secrets = self.node.security().records().secrets()?;
                 // After a crash, the node's catalog may be empty until it has a leader. A client would not retry a refusal.
-                if secrets.token_key.is_empty() && self.node.not_ready().is_some() {
+                if secrets.token_key.is_empty() && self.node.status().not_ready().is_some() {
                     let failure = Failure::new(Reason::NotReady, "this node does not have the key for tokens yet");
                     return Err(failure.retry_after(Duration::from_millis(100)));
                 }

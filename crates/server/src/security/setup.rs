@@ -5,10 +5,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use cirrus_cluster::SecurityConfig;
 use cirrus_proto::v1::EnrollRequest;
 use cirrus_proto::v1::security_client::SecurityClient;
 use cirrus_proto::{Advice, Failure};
+use cirrus_security::SecurityConfig;
 use cirrus_tls::{Files, Tls, invitation};
 
 use crate::config::ServerConfig;

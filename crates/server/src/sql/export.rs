@@ -50,7 +50,7 @@ fn send_pages(edge: &Edge, shard: &Shard, request: &SqlExportRequest, mut outflo
     let mut chunk = BytesMut::new();
     let outcome = match &request.database {
         None => Err(Failure::invalid_field("database", "must be set")),
-        Some(database) => export_database(shard, database, edge.node.sql_limits(), &mut |page| {
+        Some(database) => export_database(shard, database, edge.node.cluster().sql_limits(), &mut |page| {
             chunk.extend_from_slice(page);
             if chunk.len() < CHUNK_BYTES {
                 return ControlFlow::Continue(());

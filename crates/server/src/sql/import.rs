@@ -33,7 +33,7 @@ pub(super) async fn run(
     let node = Arc::clone(&edge.node);
     let storing = tokio::spawn(async move {
         let _admitted = admitted;
-        node.import_database(&caller, database, file, migration, deadline).await
+        node.databases().import_database(&caller, database, file, migration, deadline).await
     });
     let size_bytes = storing.await.map_err(|error| Failure::internal(format!("an import: {error}")))??;
     Ok(SqlImportResponse { size_bytes })
@@ -44,7 +44,7 @@ async fn gather(
     caller: &Caller,
     messages: &mut Streaming<SqlImportRequest>,
 ) -> Result<(cirrus_proto::v1::SqlDatabase, Vec<u8>, u64), Failure> {
-    let limit = edge.node.sql_limits().database_bytes;
+    let limit = edge.node.cluster().sql_limits().database_bytes;
     let (mut database, mut migration) = (None, 0);
     let mut file = Vec::new();
     let broken = |status: tonic::Status| {

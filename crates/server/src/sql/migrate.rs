@@ -41,7 +41,7 @@ pub(super) fn start(
             let messages = messages.clone();
             async move { messages.send(Ok(message(made, false))).await.is_ok() }.boxed()
         };
-        let last = match edge.node.migrate_databases(&dbname, rate, progress).await {
+        let last = match edge.node.definitions().migrate_databases(&dbname, rate, progress).await {
             Ok(made) => Ok(message(made, true)),
             Err(failure) => Err(failure.into()),
         };

@@ -90,11 +90,11 @@ handlers! {
     remove Remove(SqlRemoveRequest) -> SqlRemoveResponse: remove_database;
     describe Describe(SqlDescribeRequest) -> SqlDescribeResponse: describe_database;
     list List(SqlListRequest) -> SqlListResponse: list_databases;
-    put_schema PutSchema(SqlPutSchemaRequest) -> SqlPutSchemaResponse: node;
-    get_schema GetSchema(SqlGetSchemaRequest) -> SqlGetSchemaResponse: node;
-    list_schemas ListSchemas(SqlListSchemasRequest) -> SqlListSchemasResponse: node;
-    schema_status SchemaStatus(SqlSchemaStatusRequest) -> SqlSchemaStatusResponse: node;
-    put_sphivedb_settings PutSphivedbSettings(SqlPutSphivedbSettingsRequest) -> SqlPutSphivedbSettingsResponse: node;
+    put_schema PutSchema(SqlPutSchemaRequest) -> SqlPutSchemaResponse: node.definitions;
+    get_schema GetSchema(SqlGetSchemaRequest) -> SqlGetSchemaResponse: node.definitions;
+    list_schemas ListSchemas(SqlListSchemasRequest) -> SqlListSchemasResponse: node.definitions;
+    schema_status SchemaStatus(SqlSchemaStatusRequest) -> SqlSchemaStatusResponse: node.definitions;
+    put_sphivedb_settings PutSphivedbSettings(SqlPutSphivedbSettingsRequest) -> SqlPutSphivedbSettingsResponse: node.definitions;
 }
 
 impl SqlService {
@@ -132,7 +132,7 @@ impl SqlService {
     ) -> Result<Routed<query_result::Kind>, Failure> {
         check_consistency(consistency)?;
         let user = &cirrus_engine::named_database(database)?.user;
-        let shard_id = self.edge.node.shard_of_user(user)?;
+        let shard_id = self.edge.node.router().shard_of_user(user)?;
         let span = read_span(rpc.name(), shard_id);
         self.edge.query(shard_id, kind, consistency, &arrival).instrument(span).await
     }
@@ -144,7 +144,7 @@ impl SqlService {
     }
 
     async fn read(&self, arrival: Arrival, request: SqlQueryRequest) -> Result<Routed<SqlQueryResponse>, Failure> {
-        cirrus_engine::statements(&request.statements, &self.edge.node.limits())?;
+        cirrus_engine::statements(&request.statements, &self.edge.node.cluster().limits())?;
         let (kind, consistency) = (query::Kind::SqlQuery(request.clone()), request.consistency);
         let routed = self.ask(&self.rpcs.query, request.database.as_ref(), kind, consistency, arrival).await?;
         fitting(routed, |answer| if let query_result::Kind::SqlQuery(value) = answer { Some(value) } else { None })
@@ -180,6 +180,11 @@ impl SqlService {
         check_consistency(request.consistency)?;
         let databases = Resource::Databases(request.dbname.as_deref());
         self.edge.gate.rights().check(&arrival.caller, |check| check(Action::Read, databases))?;
-        self.edge.node.list_databases(Some(&arrival.caller), request, arrival.deadline).await.map(Routed::anywhere)
+        self.edge
+            .node
+            .databases()
+            .list_databases(Some(&arrival.caller), request, arrival.deadline)
+            .await
+            .map(Routed::anywhere)
     }
 }

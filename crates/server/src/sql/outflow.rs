@@ -193,7 +193,7 @@ impl Outflows {
         let (rights, resource) = (edge.gate.rights(), needs::database(request.database())?);
         rights.check(&caller, |check| check(Action::Read, resource))?;
         let user = cirrus_engine::named_database(request.database())?.user.clone();
-        let readable = edge.node.readable(&user, consistency, deadline, !is_forwarded(&metadata)).await?;
+        let readable = edge.node.databases().readable(&user, consistency, deadline, !is_forwarded(&metadata)).await?;
         let (outflow, stream) = Outflow::new(R::WHAT, deadline, self.idle, admitted);
         match readable {
             Route::Here(shard) => {
@@ -208,7 +208,7 @@ impl Outflows {
             }
             Route::Leader(leader) => {
                 let leader = SqlClient::new(self.channels.to(&leader));
-                let mut forwarded = edge.node.forwarded(&caller, request);
+                let mut forwarded = edge.node.router().forwarded(&caller, request);
                 forwarded.set_timeout(deadline.saturating_duration_since(Instant::now()));
                 let relayed = timeout_at(deadline, R::ask(leader, forwarded)).await.map_err(|_| outflow.late())?;
                 tokio::spawn(outflow.relay(relayed.map_err(|status| broken(R::WHAT, &status))?.into_inner()));

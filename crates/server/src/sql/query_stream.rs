@@ -23,7 +23,7 @@ impl Streamed for SqlQueryStreamRequest {
     }
 
     fn check(&self, edge: &Edge) -> Result<(), Failure> {
-        cirrus_engine::statements(&self.statements, &edge.node.limits()).map(drop)
+        cirrus_engine::statements(&self.statements, &edge.node.cluster().limits()).map(drop)
     }
 
     fn make(self, edge: &Edge, shard: &Shard, mut outflow: Outflow<SqlQueryStreamResponse>) {

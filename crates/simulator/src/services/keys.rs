@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cirrus_cluster::KeyService;
 use cirrus_proto::{Failure, hex};
+use cirrus_security::KeyService;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use cirrus_cluster::ClusterNode;
+use cirrus_node::ClusterNode;
 use cirrus_tests::node_client::NodeClient;
 use tokio::sync::oneshot;
 

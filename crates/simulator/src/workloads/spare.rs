@@ -7,8 +7,9 @@ use std::sync::Arc;
 use anyhow::{Result, bail};
 use cirrus_archive::Stores;
 use cirrus_client::{Client, ClientConfig};
-use cirrus_cluster::{ClusterKeys, NodeConfig};
 use cirrus_machine::Machine;
+use cirrus_node::NodeConfig;
+use cirrus_security::ClusterKeys;
 use cirrus_server::{ServerConfig, SimulatedNode};
 use cirrus_tests::wait::within;
 use tokio::sync::oneshot;
@@ -67,11 +68,12 @@ impl Spare {
             }
         });
         let config = ClientConfig { connector: site.network.connector(CLIENTS), clock, ..ClientConfig::new([address]) };
-        let client =
-            within(PATIENCE, "a new cluster with the saved key ring is ready", async || match node.not_ready() {
+        let client = within(PATIENCE, "a new cluster with the saved key ring is ready", async || {
+            match node.status().not_ready() {
                 Some(why) => bail!("{why}"),
                 None => Ok(Client::connect(config.clone()).await?),
-            });
+            }
+        });
         Ok(Spare { client: client.await?.with_timeout(PATIENCE), _running: running })
     }
 }

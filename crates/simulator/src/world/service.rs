@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::Result;
-use cirrus_cluster::ClusterNode;
+use cirrus_node::ClusterNode;
 
 use super::World;
 use crate::host::{NodeHost, Started};

@@ -1,0 +1,40 @@
+//! Changes and lists what users define in the catalog: procedure libraries, schemas and schedules. Also runs the schedules.
+
+mod libraries;
+mod schedule_metrics;
+pub(crate) mod schedule_runner;
+mod schedules;
+pub(crate) mod schemas;
+
+use std::sync::Arc;
+
+use cirrus_evaluator::Evaluators;
+
+use crate::databases::Databases;
+use crate::routing::Router;
+use crate::view::ClusterView;
+
+/// Serves the requests about libraries, schemas and schedules.
+pub struct Definitions {
+    cluster: Arc<ClusterView>,
+    router: Arc<Router>,
+    evaluators: Arc<Evaluators>,
+    databases: Arc<Databases>,
+}
+
+impl Definitions {
+    /// Creates it from the parts that it uses.
+    pub fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        evaluators: &Arc<Evaluators>,
+        databases: &Arc<Databases>,
+    ) -> Arc<Self> {
+        Arc::new(Definitions {
+            cluster: cluster.clone(),
+            router: router.clone(),
+            evaluators: evaluators.clone(),
+            databases: databases.clone(),
+        })
+    }
+}

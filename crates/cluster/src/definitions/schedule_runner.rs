@@ -1,0 +1,303 @@
+//! Runs the schedules of the shards that this node leads. A schedule belongs to the shard that holds its key.
+//!
+//! A tick is one planned run of a schedule. A turn is a command that runs a schedule's due tick, if there is one. The runner only decides
+//! when to propose a turn. Whether a tick runs is decided when the command is evaluated, based on the shard's own record
+//! (`evaluator/scheduled.rs` of `cirrus-evaluator`). Therefore a tick cannot run twice, even if its turn is proposed twice, too early, or
+//! by a deposed node.
+//!
+//! Each turn runs at most one tick, so a schedule that catches up on missed ticks does not block the shard's other commands.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_engine::schedules;
+use cirrus_evaluator::catalog;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, RunSchedule, ScheduleTurn, reply};
+use cirrus_proto::v1::{Schedule, SlotRange};
+use cirrus_proto::{CATALOG_SHARD, Failure};
+use cirrus_replication::{Replication, Shard};
+use futures::StreamExt as _;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::schedule_metrics;
+use super::schedule_metrics::ScheduleMetrics;
+use crate::routing::Router;
+use crate::tasks::{Cadence, Next, Task, log_failure};
+use crate::view::ClusterView;
+
+/// Maximum time until a schedule is checked again, in case a clock was changed.
+const CHECK_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// How long a schedule pauses after a failed turn.
+const BACKOFF: Duration = Duration::from_millis(200);
+/// Maximum number of concurrent turns in one shard.
+const TURNS_PER_SHARD: usize = 16;
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a shard keeps the progress of a deleted schedule, so that the delete request can return it.
+const KEEP_FORGOTTEN: Duration = Duration::from_secs(5);
+
+/// The task that runs the due schedules of the shards that this node leads.
+pub struct ScheduleRunner {
+    cluster: Arc<ClusterView>,
+    router: Arc<Router>,
+    replication: Arc<Replication>,
+    known: KnownSchedules,
+    /// When each schedule is checked next, by the schedule's id.
+    checks: HashMap<u64, Instant>,
+    /// The running rounds. A round takes the due turns of one shard. Each shard has at most one round at a time.
+    rounds: JoinSet<Round>,
+    busy: HashSet<u32>,
+    /// The search for deleted schedules in each shard.
+    swept: HashMap<u32, Swept>,
+    metrics: ScheduleMetrics,
+}
+
+/// The catalog's schedules, as last read from this node's replica of the catalog.
+#[derive(Default)]
+struct KnownSchedules {
+    /// The index after the last entry that the replica had applied when the schedules were read.
+    applied_next: u64,
+    /// The number of shards at that time.
+    shard_count: u32,
+    /// Increases with each change.
+    edition: u64,
+    /// The schedules of each shard.
+    schedules: BTreeMap<u32, Vec<Arc<Schedule>>>,
+}
+
+impl KnownSchedules {
+    fn in_shard(&self, shard_id: u32) -> &[Arc<Schedule>] {
+        self.schedules.get(&shard_id).map_or(&[], Vec::as_slice)
+    }
+}
+
+/// The search for deleted schedules in one shard. It starts over when the shard's leader or the schedules change.
+struct Swept {
+    term: u64,
+    edition: u64,
+    /// When the last such change was noticed, or the last search ended.
+    since: Instant,
+    /// Whether the progress of all deleted schedules has been removed.
+    done: bool,
+}
+
+/// The result of one shard's round.
+struct Round {
+    shard_id: u32,
+    turns: Vec<(Arc<Schedule>, RunOutcome)>,
+    /// Whether all deleted schedules have been removed; `None` if the round did not search for them.
+    swept: Option<bool>,
+}
+
+struct RunOutcome {
+    check_at: Instant,
+    done: Option<ScheduleTurn>,
+}
+
+impl Task for ScheduleRunner {
+    const NAME: &str = "running schedules";
+    const CADENCE: Cadence = Cadence::every_ms(100).at_once();
+
+    async fn run(&mut self) -> Result<Next, Failure> {
+        // The schedules that are known go on running, so this is no reason to back off.
+        if let Err(failure) = self.refresh() {
+            tracing::error!(%failure, "the catalog's schedules are unreadable");
+        }
+        Ok(Next::After(self.begin_rounds().saturating_duration_since(Instant::now())))
+    }
+
+    async fn wait(&mut self, until: Instant) {
+        tokio::select! {
+            Some(ended) = self.rounds.join_next() => match ended {
+                Ok(round) => self.end_round(round),
+                Err(error) => {
+                    // The shard of this round is unknown, so treat no shard as busy. Checking a shard too often does no harm.
+                    tracing::error!(%error, "a round of schedules panicked");
+                    self.busy.clear();
+                }
+            },
+            () = tokio::time::sleep_until(until) => {}
+        }
+    }
+}
+
+impl ScheduleRunner {
+    /// Creates the task from the parts that it uses.
+    pub fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>, replication: &Arc<Replication>) -> Self {
+        schedule_metrics::describe();
+        ScheduleRunner {
+            cluster: cluster.clone(),
+            router: router.clone(),
+            replication: replication.clone(),
+            known: KnownSchedules::default(),
+            checks: HashMap::new(),
+            rounds: JoinSet::new(),
+            busy: HashSet::new(),
+            swept: HashMap::new(),
+            metrics: ScheduleMetrics::default(),
+        }
+    }
+
+    /// Reads the schedules again if the catalog or the shard map has changed.
+    fn refresh(&mut self) -> Result<(), Failure> {
+        let Some(replica) = self.replication.shard(CATALOG_SHARD) else { return Ok(()) };
+        // Read the index first, so that the next refresh notices entries that are applied in the meantime.
+        let (applied_next, shard_count) = (replica.applied_next(), self.router.shard_count());
+        if (applied_next, shard_count) == (self.known.applied_next, self.known.shard_count) || shard_count == 0 {
+            return Ok(());
+        }
+        let mut schedules: BTreeMap<u32, Vec<Arc<Schedule>>> = BTreeMap::new();
+        for schedule in catalog::schedules(&replica.view())? {
+            schedules.entry(self.router.shard_of(&schedule.key)?).or_default().push(Arc::new(schedule));
+        }
+        (self.known.applied_next, self.known.shard_count) = (applied_next, shard_count);
+        if schedules != self.known.schedules {
+            self.known.schedules = schedules;
+            self.known.edition += 1;
+            let ids: HashSet<u64> = self.known.schedules.values().flatten().map(|schedule| schedule.id).collect();
+            self.checks.retain(|id, _| ids.contains(id));
+            self.metrics.retain(|id| ids.contains(&id));
+        }
+        Ok(())
+    }
+
+    /// Begins a round for each shard that this node leads and that has something to do. Returns when to check again.
+    fn begin_rounds(&mut self) -> Instant {
+        let now = Instant::now();
+        let mut wake = now + Self::CADENCE.period();
+        // A restore loads the progress of schedules before the schedules, and these before other definitions.
+        if self.cluster.check_not_restoring(None).is_err() {
+            self.swept.clear();
+            return wake;
+        }
+        let leading = self.replication.shards().into_values();
+        for shard in leading.filter(|shard| shard.id() != CATALOG_SHARD && shard.leads()) {
+            if self.busy.contains(&shard.id()) {
+                continue;
+            }
+            let mut due = Vec::new();
+            for schedule in self.known.in_shard(shard.id()) {
+                match self.checks.get(&schedule.id) {
+                    Some(look) if *look > now => wake = wake.min(*look),
+                    _ => due.push(schedule.clone()),
+                }
+            }
+            let there = self.is_sweep_due(&shard, now).then(|| {
+                let there = self.known.in_shard(shard.id()).iter();
+                there.map(|schedule| schedule.id).collect()
+            });
+            if !due.is_empty() || there.is_some() {
+                self.busy.insert(shard.id());
+                self.rounds.spawn(round(shard, due, there));
+            }
+        }
+        wake
+    }
+
+    fn end_round(&mut self, round: Round) {
+        self.busy.remove(&round.shard_id);
+        for (schedule, turn) in round.turns {
+            self.checks.insert(schedule.id, turn.check_at);
+            if let Some(done) = turn.done {
+                self.metrics.record(&schedule, &done);
+            }
+        }
+        if let (Some(done), Some(swept)) = (round.swept, self.swept.get_mut(&round.shard_id)) {
+            swept.done = done;
+            swept.since = Instant::now();
+        }
+    }
+
+    /// Whether it is time to search the shard for deleted schedules. This happens once, some time after the schedules or the leader have
+    /// changed.
+    fn is_sweep_due(&mut self, shard: &Shard, now: Instant) -> bool {
+        let (term, edition) = (shard.leader().borrow().term, self.known.edition);
+        let anew = || Swept { term, edition, since: now, done: false };
+        let swept = self.swept.entry(shard.id()).or_insert_with(anew);
+        if (swept.term, swept.edition) != (term, edition) {
+            *swept = anew();
+        }
+        !swept.done && now - swept.since >= KEEP_FORGOTTEN
+    }
+}
+
+/// Takes one turn of each schedule that may be due. If `there` is set, it contains the ids of the existing schedules, and the progress of
+/// all others is removed from the shard.
+async fn round(shard: Arc<Shard>, due: Vec<Arc<Schedule>>, there: Option<HashSet<u64>>) -> Round {
+    let turns = futures::stream::iter(due).map(|schedule| {
+        let shard = shard.clone();
+        async move {
+            let turn = match run_due_tick(&shard, &schedule).await {
+                Ok(turn) => turn,
+                Err(failure) => {
+                    log_failure(shard.id(), format_args!("running the schedule {}", schedule.name), &failure);
+                    RunOutcome { check_at: Instant::now() + BACKOFF, done: None }
+                }
+            };
+            (schedule, turn)
+        }
+    });
+    let turns = turns.buffer_unordered(TURNS_PER_SHARD).collect().await;
+    let swept = match there {
+        None => None,
+        Some(there) => Some(forget_gone(&shard, &there).await),
+    };
+    Round { shard_id: shard.id(), turns, swept }
+}
+
+/// Runs the schedule's due tick, if any.
+async fn run_due_tick(shard: &Shard, schedule: &Schedule) -> Result<RunOutcome, Failure> {
+    let mut done = None;
+    if let schedules::Next::Run(_) = next(shard, schedule)?.0 {
+        let slots = Some(SlotRange::of_key(&schedule.key));
+        done = Some(propose(shard, RunSchedule { name: schedule.name.clone(), slots, ..Default::default() }).await?);
+    }
+    let (next, now_ms) = next(shard, schedule)?;
+    let wait = match next {
+        schedules::Next::Run(_) => Duration::ZERO,
+        schedules::Next::Wait(tick) => {
+            Duration::from_millis(tick.due_at_ms.saturating_sub(now_ms)).min(CHECK_PAUSE_MAX)
+        }
+    };
+    Ok(RunOutcome { check_at: Instant::now() + wait, done })
+}
+
+/// Returns the schedule's next step, and the shard's current time.
+fn next(shard: &Shard, schedule: &Schedule) -> Result<(schedules::Next, u64), Failure> {
+    let view = shard.view();
+    let head = shard.clock().head_now(&view)?;
+    let progress = schedules::progress(&view, schedule)?;
+    Ok((schedules::next(schedule, progress.as_ref(), head.clock_ms), head.clock_ms))
+}
+
+async fn propose(shard: &Shard, turn: RunSchedule) -> Result<ScheduleTurn, Failure> {
+    let kind = Kind::RunSchedule(turn);
+    let executed = shard.execute(Command::own(kind), Instant::now() + COMMAND_TIMEOUT).await?;
+    match executed.reply.kind {
+        Some(reply::Kind::ScheduleTurn(turn)) => Ok(turn),
+        _ => Err(Failure::internal("a turn of a schedule answered with something else")),
+    }
+}
+
+/// Makes the shard drop the progress of deleted schedules. Returns whether it has dropped all of it. Usually there is nothing to drop,
+/// since deleting a schedule already does this.
+async fn forget_gone(shard: &Shard, there: &HashSet<u64>) -> bool {
+    let gone = match schedules::recorded(&shard.view()) {
+        Ok(recorded) => recorded.into_iter().filter(|(_, id)| !there.contains(id)),
+        Err(failure) => {
+            log_failure(shard.id(), "searching for deleted schedules", &failure);
+            return false;
+        }
+    };
+    for (name, _) in gone {
+        if let Err(failure) =
+            propose(shard, RunSchedule { name: name.clone(), forget: true, ..Default::default() }).await
+        {
+            log_failure(shard.id(), format_args!("dropping the schedule {name}"), &failure);
+            return false;
+        }
+    }
+    true
+}

@@ -1,0 +1,228 @@
+//! Requests about schemas. A schema defines the tables of all databases with the same dbname. Like the upload of a library
+//! (`libraries.rs`), a change is acknowledged once every shard requires a catalog that contains it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_evaluator::catalog::offers_dbfile;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{self as pb, Command, query, query_result, reply};
+use cirrus_proto::v1::{
+    SqlDatabase, SqlDatabaseInfo, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest, SqlListSchemasRequest,
+    SqlListSchemasResponse, SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest,
+    SqlPutSphivedbSettingsResponse, SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlVersionCount,
+};
+use cirrus_proto::{Failure, Reason};
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::Definitions;
+use crate::routing::unexpected;
+
+/// Maximum number of failures that a schema's status lists.
+const FAILURES_TOLD: usize = 100;
+
+/// Time limit for one step of a migration: listing a page of databases, or upgrading one database.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Progress of a migration, which examines all databases of a dbname and upgrades the outdated ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MigrationProgress {
+    /// Number of databases examined, including those that were up to date.
+    pub examined: u64,
+    /// Number of databases that were upgraded.
+    pub upgraded: u64,
+    /// Number of databases whose upgrade failed.
+    pub failed: u64,
+}
+
+impl Definitions {
+    /// Stores the next version of a dbname's schema.
+    ///
+    /// # Errors
+    /// SCHEMA_INVALID, INVALID_FIELD, and those of [`Router::command`](crate::Router::command).
+    pub async fn put_schema(
+        &self,
+        request: SqlPutSchemaRequest,
+        deadline: Instant,
+    ) -> Result<SqlPutSchemaResponse, Failure> {
+        match self.router.change_and_fence(Kind::SqlPutSchema(request), deadline).await? {
+            Some(reply::Kind::SqlPutSchema(response)) => Ok(response),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Returns the schema of a dbname.
+    ///
+    /// # Errors
+    /// SCHEMA_NOT_FOUND, and those of [`Router::query`](crate::Router::query).
+    pub async fn get_schema(
+        &self,
+        request: SqlGetSchemaRequest,
+        deadline: Instant,
+    ) -> Result<SqlGetSchemaResponse, Failure> {
+        match self.router.ask_catalog(query::Kind::SqlGetSchema(request), deadline).await? {
+            Some(query_result::Kind::SqlGetSchema(response)) => Ok(response),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Returns all schemas without their DDL.
+    ///
+    /// # Errors
+    /// Those of [`Router::query`](crate::Router::query).
+    pub async fn list_schemas(
+        &self,
+        _: SqlListSchemasRequest,
+        deadline: Instant,
+    ) -> Result<SqlListSchemasResponse, Failure> {
+        match self.router.ask_catalog(query::Kind::SqlListSchemas(SqlListSchemasRequest {}), deadline).await? {
+            Some(query_result::Kind::SqlListSchemas(response)) => Ok(response),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Counts a dbname's databases by schema version. To do so, every shard reads the entries of all its databases.
+    ///
+    /// # Errors
+    /// SCHEMA_NOT_FOUND, and those of [`Router::query`](crate::Router::query).
+    pub async fn schema_status(
+        &self,
+        request: SqlSchemaStatusRequest,
+        deadline: Instant,
+    ) -> Result<SqlSchemaStatusResponse, Failure> {
+        let dbname = request.dbname;
+        let schema = self.get_schema(SqlGetSchemaRequest { dbname: dbname.clone() }, deadline).await?;
+        let current_version = schema.schema.map_or(0, |schema| schema.version);
+        let mut versions: BTreeMap<u64, u64> = BTreeMap::new();
+        let mut status = SqlSchemaStatusResponse { current_version, ..Default::default() };
+        let mut page_token = Bytes::new();
+        loop {
+            let page = self.databases.list_databases(None, of_dbname(&dbname, page_token), deadline).await?;
+            for info in page.databases {
+                *versions.entry(info.schema_version).or_default() += 1;
+                if info.upgrade_failure.is_some() {
+                    status.failed += 1;
+                    if status.failures.len() < FAILURES_TOLD {
+                        status.failures.push(info);
+                    }
+                }
+            }
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
+                break;
+            }
+        }
+        let count = |(version, databases)| SqlVersionCount { version, databases };
+        status.versions = versions.into_iter().map(count).collect();
+        Ok(status)
+    }
+
+    /// Upgrades the outdated databases of a dbname to its schema's version, at most `databases_per_second`. Calls `progress` at least once
+    /// per page, and stops if it returns false.
+    ///
+    /// # Errors
+    /// SCHEMA_NOT_FOUND, and those of [`Router::query`](crate::Router::query). A database whose upgrade fails is only counted, and the
+    /// failure is recorded in the database's entry.
+    pub async fn migrate_databases(
+        &self,
+        dbname: &str,
+        databases_per_second: u32,
+        progress: impl Fn(MigrationProgress) -> BoxFuture<'static, bool> + Send,
+    ) -> Result<MigrationProgress, Failure> {
+        let bound = || Instant::now() + STEP_TIMEOUT;
+        let schema = self.get_schema(SqlGetSchemaRequest { dbname: dbname.to_owned() }, bound()).await?;
+        let current_version = schema.schema.map_or(0, |schema| schema.version);
+        let mut ticks = tokio::time::interval(Duration::from_secs(1) / databases_per_second.max(1));
+        // After a long upgrade, do not catch up on missed ticks, since the rate is an upper limit.
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut told = Instant::now();
+        let mut made = MigrationProgress::default();
+        let mut page_token = Bytes::new();
+        loop {
+            let page = self.databases.list_databases(None, of_dbname(dbname, page_token), bound()).await?;
+            for SqlDatabaseInfo { database, schema_version, .. } in page.databases {
+                made.examined += 1;
+                let Some(database) = database.filter(|_| schema_version < current_version) else { continue };
+                ticks.tick().await;
+                match self.upgrade_database(database, bound()).await {
+                    Ok(true) => made.upgraded += 1,
+                    Ok(false) => {}
+                    // The database was removed in the meantime, or is being imported. In the latter case, the first request after the
+                    // import upgrades it.
+                    Err(failure) if matches!(failure.reason, Reason::DatabaseNotFound | Reason::DatabaseBusy) => {}
+                    Err(failure) => {
+                        tracing::warn!(dbname, %failure, "a database was not upgraded");
+                        made.failed += 1;
+                    }
+                }
+                if told.elapsed() >= Duration::from_secs(1) {
+                    told = Instant::now();
+                    if !progress(made).await {
+                        return Ok(made);
+                    }
+                }
+            }
+            page_token = page.next_page_token;
+            if page_token.is_empty() || !progress(made).await {
+                return Ok(made);
+            }
+        }
+    }
+
+    async fn upgrade_database(&self, database: SqlDatabase, deadline: Instant) -> Result<bool, Failure> {
+        let shard_id = self.router.shard_of_user(&database.user)?;
+        let upgrade = Kind::SqlUpgrade(pb::SqlUpgrade { database: Some(database) });
+        let routed = self.router.command(shard_id, Command::own(upgrade), deadline, true).await?;
+        match routed.value.reply.kind {
+            Some(reply::Kind::SqlUpgrade(outcome)) => Ok(outcome.upgraded),
+            Some(reply::Kind::Failure(failure)) => {
+                let reason = Reason::parse(&failure.reason).unwrap_or(Reason::Internal);
+                Err(Failure::new(reason, failure.message))
+            }
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Sets which dbfiles clients may use through SPHiveDB's protocol. A dbfile is the number in a database's name.
+    ///
+    /// # Errors
+    /// Those of [`Router::command`](crate::Router::command).
+    pub async fn put_sphivedb_settings(
+        &self,
+        request: SqlPutSphivedbSettingsRequest,
+        deadline: Instant,
+    ) -> Result<SqlPutSphivedbSettingsResponse, Failure> {
+        match self.router.change_and_fence(Kind::SqlPutSphivedbSettings(request), deadline).await? {
+            Some(reply::Kind::Done(_)) => Ok(SqlPutSphivedbSettingsResponse {}),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Returns whether clients may use this dbfile through SPHiveDB's protocol, and whether they may use this dbname. If this node's copy
+    /// of the catalog does not allow both, asks the catalog's leader, whose copy may be newer.
+    ///
+    /// # Errors
+    /// Those of [`Router::query`](crate::Router::query).
+    pub async fn sphivedb_offers(&self, dbfile: u32, dbname: &str, deadline: Instant) -> Result<(bool, bool), Failure> {
+        let here = self.evaluators.sphivedb_offers(dbfile, dbname);
+        if here == Ok((true, true)) {
+            return here;
+        }
+        let settings = self.router.ask_catalog(query::Kind::SqlGetSphivedbSettings(pb::Done {}), deadline).await?;
+        let Some(query_result::Kind::SqlGetSphivedbSettings(settings)) = settings else {
+            return Err(unexpected(settings));
+        };
+        let schema = self.get_schema(SqlGetSchemaRequest { dbname: dbname.to_owned() }, deadline).await;
+        match schema {
+            Ok(_) => Ok((offers_dbfile(&settings, dbfile), true)),
+            Err(failure) if failure.reason == Reason::SchemaNotFound => Ok((offers_dbfile(&settings, dbfile), false)),
+            Err(failure) => Err(failure),
+        }
+    }
+}
+
+fn of_dbname(dbname: &str, page_token: Bytes) -> SqlListRequest {
+    SqlListRequest { dbname: Some(dbname.to_owned()), page_token, ..Default::default() }
+}

@@ -1,0 +1,321 @@
+//! Brings a node into a cluster: the node returns to its own cluster, creates a new one, or joins an existing one.
+//!
+//! | the node's data directory | its command line | what the node does |
+//! | --- | --- | --- |
+//! | belongs to a cluster | anything | returns to that cluster, and registers its address |
+//! | belongs to none | no `--node-id` | creates a one-node cluster that no other node can join |
+//! | belongs to none | `--expect 1` | creates a one-node cluster that other nodes can join |
+//! | belongs to none | `--expect N --join A,…` | joins the cluster of those nodes, or creates one with them after all N have answered |
+//! | belongs to none | `--join A,…` | joins the cluster of those nodes |
+//!
+//! The same command line can therefore be used for a node's first start, for every restart, and for the start after it has lost its disk.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_evaluator::catalog;
+use cirrus_proto::internal::v1::{GreetRequest, GreetResponse, JoinRequest, JoinResponse, NodeIdentity};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason, counted, feature_level};
+use cirrus_replication::Node;
+use futures::{StreamExt as _, TryStreamExt as _};
+use tokio::time::Instant;
+
+use super::Membership;
+use super::founding::OPENED_AT_ONCE;
+use super::registrar::{COMMAND_TIMEOUT, GREET_TIMEOUT, HOLDER_ANSWERS, TAKEN_ID, greeted};
+use crate::tasks::{Cadence, Next, Task};
+
+/// How long a node keeps trying to join while its id seems to be in use. The id may belong to an earlier process of this node: after that
+/// process was killed, the cluster may need a few seconds to notice.
+const REFUSED_MAX: Duration = Duration::from_secs(20);
+
+impl Membership {
+    /// Starts the replicas in the data directory, if it belongs to a cluster.
+    ///
+    /// # Errors
+    /// INTERNAL if a replica cannot be opened; NODE_CONFLICT if the directory's cluster does not fit the configuration.
+    pub async fn resume(self: &Arc<Self>, identity: NodeIdentity, data_dir: &Path) -> Result<(), Failure> {
+        if identity.cluster_id.is_empty() {
+            return Ok(());
+        }
+        self.cluster.belong(&identity.cluster_id, identity.shard_count);
+        let started =
+            self.replication.stored_shards().into_iter().map(|shard_id| self.replication.start_shard(shard_id));
+        let started = futures::stream::iter(started).buffer_unordered(OPENED_AT_ONCE);
+        started.try_for_each(|_| async { Ok(()) }).await?;
+        self.check_is_not_alone(data_dir)?;
+        if let Some(founding) = identity.founding {
+            self.complete(founding);
+        }
+        tracing::info!(cluster = identity.cluster_id, starts = self.replication.node().starts, "resumed");
+        self.tasks.start(Registering(self.clone()));
+        Ok(())
+    }
+
+    /// Starts to create or join a cluster, unless the node belongs to one.
+    pub fn start(self: &Arc<Self>) {
+        self.tasks.start(Joining { membership: self.clone(), refused_since: None });
+    }
+
+    /// Refuses a configuration for several nodes if the directory belongs to a cluster of one node that no other can join. Otherwise this
+    /// node would continue alone, and the others would wait for it.
+    fn check_is_not_alone(&self, data_dir: &Path) -> Result<(), Failure> {
+        let config = &self.config;
+        if config.closed || (config.join.is_empty() && config.expected_nodes <= 1) {
+            return Ok(());
+        }
+        let Some(catalog) = self.replication.shard(CATALOG_SHARD) else { return Ok(()) };
+        if !catalog::cluster(&catalog.view())?.is_some_and(|cluster| cluster.closed) {
+            return Ok(());
+        }
+        let directory = data_dir.display();
+        let text = format!(
+            "{directory} belongs to a cluster of one node, which was created by a start without --node-id and which no other node can \
+             join. Remove the directory to create or join a cluster with others. To keep its data, start without --node-id, --join and --expect"
+        );
+        Err(Failure::new(Reason::NodeConflict, text))
+    }
+
+    async fn attempt(self: &Arc<Self>) -> Result<(), Failure> {
+        let (config, own) = (&self.config, self.replication.node());
+        if config.join.is_empty() {
+            return self.found(vec![own.clone()], config.closed, self.founding_level()).await;
+        }
+        let request = GreetRequest {
+            from: Some(self.replication.greeting()),
+            expected_nodes: config.expected_nodes,
+            founding: None,
+        };
+        let asked = config.join.iter().map(|address| {
+            let request = request.clone();
+            async move { (address.as_str(), self.peers.greet(address, request, GREET_TIMEOUT).await) }
+        });
+        let answers = futures::future::join_all(asked).await;
+        let encrypts = config.encrypts;
+        if let Some((address, _)) =
+            answers.iter().find(|(_, answer)| answer.as_ref().is_ok_and(|answer| answer.encrypts != encrypts))
+        {
+            let text = format!(
+                "only one of this node and the node at {address} has the section [encryption]: all nodes need it, or none"
+            );
+            return Err(Failure::new(Reason::NodeConflict, text));
+        }
+        let clusters: BTreeSet<&str> =
+            answers.iter().filter_map(|(_, answer)| cluster_of(answer.as_ref().ok()?)).collect();
+        match (clusters.first(), clusters.len()) {
+            (None, _) => self.found_with(&answers).await,
+            (Some(_), 1) => {
+                let members = answers
+                    .iter()
+                    .filter(|(_, answer)| answer.as_ref().is_ok_and(|answer| cluster_of(answer).is_some()));
+                let joined = self.ask_to_join(members.map(|(address, _)| *address)).await?;
+                self.joined_cluster(joined).await
+            }
+            _ => {
+                Err(Failure::new(Reason::NodeConflict, format!("--join names nodes of several clusters: {clusters:?}")))
+            }
+        }
+    }
+
+    /// Returns the highest feature level at which this node creates a cluster.
+    fn founding_level(&self) -> u32 {
+        // Roles and key rings need the layout's level. The versions before it have neither, so a lower level would keep no way back open.
+        let needed =
+            if self.config.needs_tls || self.config.encrypts { feature_level::LAYOUT } else { feature_level::FIRST };
+        needed.max(feature_level::MAX - u32::from(self.config.preserve_downgrade))
+    }
+
+    /// Creates a cluster with the nodes that answered, if all expected ones did and this node has the lowest id.
+    async fn found_with(self: &Arc<Self>, answers: &[(&str, Result<GreetResponse, Failure>)]) -> Result<(), Failure> {
+        let (own, expected) = (self.replication.node(), self.config.expected_nodes);
+        let silent: Vec<&str> =
+            answers.iter().filter(|(_, answer)| answer.is_err()).map(|(address, _)| *address).collect();
+        let about_tls = answers
+            .iter()
+            .find_map(|(_, answer)| answer.as_ref().err().filter(|failure| failure.message.contains("TLS")));
+        let hint = about_tls.map(|failure| format!(": {}", failure.message)).unwrap_or_default();
+        let waits = |why: String| Err(Failure::new(Reason::NotReady, why));
+        if expected == 0 {
+            return waits(format!(
+                "none of the nodes that --join names belongs to a cluster ({} do not answer){hint}",
+                silent.len()
+            ));
+        }
+        if !silent.is_empty() {
+            return waits(format!(
+                "waits for {expected} nodes to create a cluster with; no answer from {}{hint}",
+                silent.join(", ")
+            ));
+        }
+        let mut nodes: BTreeMap<u64, Node> = BTreeMap::from([(own.node_id, own.clone())]);
+        for (address, answer) in answers {
+            let Ok(answer) = answer else { continue };
+            let other = greeted(answer.from.clone().unwrap_or_default().node)?;
+            if answer.expected_nodes != expected {
+                let theirs = answer.expected_nodes;
+                return waits(format!(
+                    "node {} at {address} has --expect {theirs}, this one {expected}",
+                    other.node_id
+                ));
+            }
+            if let Some(known) = nodes.get(&other.node_id)
+                && known.incarnation != other.incarnation
+            {
+                return waits(format!(
+                    "the nodes at {} and {address} both have --node-id {}",
+                    known.address, known.node_id
+                ));
+            }
+            if let Some(known) =
+                nodes.values().find(|known| known.address == other.address && known.node_id != other.node_id)
+            {
+                let (a, b) = (known.node_id, other.node_id);
+                return waits(format!("nodes {a} and {b} both have --advertise {}", other.address));
+            }
+            nodes.insert(other.node_id, other);
+        }
+        let ids: Vec<u64> = nodes.keys().copied().collect();
+        self.found_nodes.lock().clone_from(&ids);
+        if nodes.len() != expected as usize {
+            return waits(format!(
+                "--expect {expected}, but --join names {}, with this one",
+                counted(nodes.len(), "node")
+            ));
+        }
+        // If the nodes did not all find the same set of nodes, they could create two clusters.
+        for (address, answer) in answers {
+            let theirs = answer.as_ref().map_or(&[][..], |answer| &answer.found_node_ids);
+            if !theirs.is_empty() && theirs != ids {
+                return waits(format!(
+                    "the node at {address} found nodes {theirs:?}, this one {ids:?}: --join must name the same"
+                ));
+            }
+            if theirs.is_empty() {
+                return waits(format!("waits until the node at {address} has found all others"));
+            }
+        }
+        let greetings = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()?.from.as_ref());
+        let level = greetings.map(|greeting| greeting.feature_level_max).fold(self.founding_level(), u32::min);
+        match nodes.keys().next() {
+            Some(first) if *first == own.node_id => self.found(nodes.into_values().collect(), false, level).await,
+            Some(first) => waits(format!("waits for node {first} to create the cluster")),
+            None => Ok(()),
+        }
+    }
+
+    /// Asks the nodes, one by one, to register this node. If all fail, a refusal takes precedence over a failure to connect.
+    async fn ask_to_join(&self, addresses: impl Iterator<Item = &str>) -> Result<JoinResponse, Failure> {
+        let mut why = Failure::new(Reason::NoLeader, "no other node is known");
+        for address in addresses {
+            let request = JoinRequest { from: Some(self.replication.greeting()) };
+            match self.peers.join(address, request, COMMAND_TIMEOUT).await {
+                Ok(joined) => return Ok(joined),
+                Err(failure) if why.reason != Reason::NodeConflict => why = failure,
+                Err(_) => {}
+            }
+        }
+        Err(why)
+    }
+
+    async fn joined_cluster(self: &Arc<Self>, joined: JoinResponse) -> Result<(), Failure> {
+        let identity = self.identity.lock().await;
+        if self.cluster.info().is_some() {
+            return Ok(());
+        }
+        let JoinResponse { cluster_id, shard_count } = joined;
+        identity.store_cluster(&cluster_id, shard_count, None)?;
+        // The catalog's leader then finds this node in the catalog and sends it entries, which starts its replica.
+        self.cluster.belong(&cluster_id, shard_count);
+        tracing::info!(cluster = cluster_id, "joined a cluster");
+        Ok(())
+    }
+
+    /// Registers in the catalog that this node has started, and at which address. First greets the nodes of `--join`: if the addresses of
+    /// all nodes have changed, they have no other way to find each other.
+    async fn register_start(&self) -> Result<(), Failure> {
+        let greeting = || Some(self.replication.greeting());
+        for address in &self.config.join {
+            let request = GreetRequest { from: greeting(), expected_nodes: 0, founding: None };
+            // Ignore the answer: the greeting only has to deliver this node's address.
+            let _ = self.peers.greet(address, request, GREET_TIMEOUT).await;
+        }
+        let own = self.replication.node();
+        let members = self.cluster.members();
+        let others: Vec<&Node> = members.values().filter(|member| member.node_id != own.node_id).collect();
+        let known = others.iter().map(|other| other.address.clone());
+        // Without the catalog, a node knows only the addresses that it was started with.
+        let addresses: Vec<String> = known.chain(self.config.join.iter().cloned()).collect();
+        match members.contains_key(&own.node_id) && others.is_empty() {
+            true => self.registrar.register(own.clone()).await,
+            false => self.ask_to_join(addresses.iter().map(String::as_str)).await.map(|_| ()),
+        }
+    }
+}
+
+/// Creates or joins a cluster, retrying until that works. Gives up if another node keeps running under the same id. Otherwise, this node
+/// would take that node's place as soon as that node stopped.
+struct Joining {
+    membership: Arc<Membership>,
+    refused_since: Option<Instant>,
+}
+
+impl Task for Joining {
+    const NAME: &str = "joining a cluster";
+    const CADENCE: Cadence = Cadence::every_ms(100).at_once();
+
+    async fn run(&mut self) -> Result<Next, Failure> {
+        if self.membership.cluster.info().is_some() {
+            return Ok(Next::Done);
+        }
+        let Err(failure) = self.membership.attempt().await else { return Ok(Next::Period) };
+        let is_taken = failure.metadata.contains_key(TAKEN_ID);
+        self.refused_since = is_taken.then(|| self.refused_since.unwrap_or_else(Instant::now));
+        if failure.metadata.contains_key(HOLDER_ANSWERS)
+            || self.refused_since.is_some_and(|since| since.elapsed() > REFUSED_MAX)
+        {
+            tracing::error!(reason = failure.message, "gives up joining the cluster");
+            self.membership
+                .cluster
+                .set_waits_for(format!("{}. It does not try again until it is restarted", failure.message));
+            return Ok(Next::Done);
+        }
+        Err(failure)
+    }
+
+    /// Logs each reason only once, since it may persist until somebody starts another node.
+    fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {
+        if let Some(failure) = failure.filter(|_| has_changed) {
+            tracing::warn!(reason = failure.message, "not in a cluster yet");
+            self.membership.cluster.set_waits_for(failure.message.clone());
+        }
+    }
+}
+
+/// Registers the start of a node that returns to its cluster.
+struct Registering(Arc<Membership>);
+
+impl Task for Registering {
+    const NAME: &str = "registering this start";
+    const CADENCE: Cadence = Cadence::every_ms(1000).at_once();
+
+    async fn run(&mut self) -> Result<Next, Failure> {
+        self.0.register_start().await.map(|()| Next::Done)
+    }
+
+    fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {
+        match failure {
+            Some(failure) if failure.reason == Reason::NodeConflict && has_changed => {
+                tracing::warn!(reason = failure.message, "another node does not register this one");
+            }
+            Some(failure) => tracing::debug!(%failure, "this start is not registered yet"),
+            None => {}
+        }
+    }
+}
+
+fn cluster_of(answer: &GreetResponse) -> Option<&str> {
+    let cluster_id = &answer.from.as_ref()?.cluster_id;
+    (!cluster_id.is_empty()).then_some(cluster_id)
+}

@@ -1,0 +1,118 @@
+//! Brings this node into a cluster, and admits others.
+//!
+//! `bootstrap` decides what a starting node does, `founding` creates a cluster, and `registrar` is the cluster's side of a join.
+
+mod bootstrap;
+mod founding;
+pub(crate) mod registrar;
+
+use std::sync::Arc;
+
+use cirrus_proto::internal::v1::{GreetRequest, GreetResponse};
+use cirrus_proto::{Failure, Reason};
+use cirrus_replication::Replication;
+use parking_lot::Mutex;
+
+use self::registrar::Registrar;
+use crate::identity::IdentityFile;
+use crate::peers::PeerClient;
+use crate::tasks::Tasks;
+use crate::view::ClusterView;
+
+/// What a node's certificate says about the cluster that it may create.
+pub trait CertifiedCluster: Send + Sync {
+    /// Returns the id that the new cluster must have; `None` if any will do.
+    ///
+    /// # Errors
+    /// NODE_CONFLICT if the certificate belongs to a cluster that was created before.
+    fn cluster_id(&self) -> Result<Option<String>, Failure>;
+}
+
+/// How a node finds or creates its cluster.
+pub struct MembershipConfig {
+    /// gRPC addresses of nodes whose cluster this node joins, or with which it creates one.
+    pub join: Vec<String>,
+    /// Number of nodes that create a cluster together, including this one; 0 if this node only joins.
+    pub expected_nodes: u32,
+    /// Whether to create a one-node cluster that no other node can join.
+    pub closed: bool,
+    /// Number of data shards, if this node creates a cluster.
+    pub shard_count: u32,
+    /// Whether a new cluster begins below the highest feature level.
+    pub preserve_downgrade: bool,
+    /// Whether the node refuses connections without TLS.
+    pub needs_tls: bool,
+    /// Whether the node encrypts its data. All nodes of a cluster must agree on that.
+    pub encrypts: bool,
+    /// The node's certificate.
+    pub certificate: Arc<dyn CertifiedCluster>,
+}
+
+/// This node's way into a cluster: it returns to its own, creates a new one, or joins one.
+pub struct Membership {
+    config: MembershipConfig,
+    cluster: Arc<ClusterView>,
+    replication: Arc<Replication>,
+    peers: Arc<PeerClient>,
+    identity: Arc<IdentityFile>,
+    registrar: Arc<Registrar>,
+    tasks: Arc<Tasks>,
+    /// The ids of the nodes that this one has discovered so far, and with which it can create a cluster.
+    found_nodes: Mutex<Vec<u64>>,
+}
+
+impl Membership {
+    /// Creates it from the parts that it uses.
+    pub fn new(
+        config: MembershipConfig,
+        cluster: &Arc<ClusterView>,
+        replication: &Arc<Replication>,
+        peers: &Arc<PeerClient>,
+        identity: &Arc<IdentityFile>,
+        registrar: &Arc<Registrar>,
+        tasks: &Arc<Tasks>,
+    ) -> Arc<Self> {
+        Arc::new(Membership {
+            config,
+            cluster: cluster.clone(),
+            replication: replication.clone(),
+            peers: peers.clone(),
+            identity: identity.clone(),
+            registrar: registrar.clone(),
+            tasks: tasks.clone(),
+            found_nodes: Mutex::default(),
+        })
+    }
+
+    /// Answers another node's greeting with this node's identity, and stores the caller's address. If the caller is creating a cluster that
+    /// includes this node, this node takes part in creating it.
+    ///
+    /// # Errors
+    /// NODE_CONFLICT if the two nodes cannot belong to the same cluster.
+    pub async fn greet(self: &Arc<Self>, request: GreetRequest) -> Result<GreetResponse, Failure> {
+        if let Some(founding) = request.founding {
+            if self.config.expected_nodes as usize != founding.nodes.len() && self.cluster.info().is_none() {
+                let text = format!("node {} waits for no such cluster", self.cluster.node_id());
+                return Err(Failure::new(Reason::NodeConflict, text));
+            }
+            self.adopt(founding).await?;
+        } else if let Some(greeting) = request.from
+            // The greeting may come from this node itself, since its `--join` may contain its own address.
+            && greeting.node.as_ref().is_some_and(|node| node.node_id != self.cluster.node_id())
+            && self.cluster.info().is_some_and(|membership| membership.cluster_id == greeting.cluster_id)
+        {
+            // Only log a refusal, and answer anyway. A greeting just reports an address; nodes check each other's identity when they open
+            // links.
+            if let Err(failure) = self.replication.admit(&greeting) {
+                tracing::warn!(why = failure.message, "a node greets this one and is refused");
+            }
+        }
+        Ok(GreetResponse {
+            from: Some(self.replication.greeting()),
+            expected_nodes: self.config.expected_nodes,
+            found_node_ids: self.found_nodes.lock().clone(),
+            linked_node_ids: self.replication.linked_nodes(),
+            encrypts: self.config.encrypts,
+        })
+    }
+}

@@ -1,0 +1,191 @@
+//! The cluster's side of a node's start: checks who wants to join, and registers the node in the catalog.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, GreetRequest, GreetResponse, JoinRequest, JoinResponse, RegisterNode};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use cirrus_replication::{Node, Replication};
+use tokio::time::Instant;
+
+use crate::peers::PeerClient;
+use crate::routing::Router;
+use crate::status::survey::Surveyor;
+use crate::view::ClusterView;
+use crate::wording::named_shards;
+
+/// The metadata field in which a failure names the node id that is already taken.
+pub(super) const TAKEN_ID: &str = "taken_node_id";
+/// The field that is set if the holder of the id has just answered. The node then gives up at once, since that one has not ended.
+pub(super) const HOLDER_ANSWERS: &str = "holder_answers";
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum length of an address, in bytes. A host name is at most 253 bytes long.
+pub(crate) const ADDRESS_BYTES_MAX: usize = 300;
+pub(super) const GREET_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Admits other nodes to the cluster.
+pub struct Registrar {
+    cluster: Arc<ClusterView>,
+    router: Arc<Router>,
+    replication: Arc<Replication>,
+    peers: Arc<PeerClient>,
+    surveyor: Arc<Surveyor>,
+}
+
+impl Registrar {
+    /// Creates it from the parts that it uses.
+    pub fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        replication: &Arc<Replication>,
+        peers: &Arc<PeerClient>,
+        surveyor: &Arc<Surveyor>,
+    ) -> Arc<Self> {
+        Arc::new(Registrar {
+            cluster: cluster.clone(),
+            router: router.clone(),
+            replication: replication.clone(),
+            peers: peers.clone(),
+            surveyor: surveyor.clone(),
+        })
+    }
+
+    /// Admits a node to the cluster, or stores a member's new address. A node that lost its data keeps its id, but counts as a new
+    /// incarnation and gets new replicas.
+    ///
+    /// # Errors
+    /// NODE_CONFLICT if the id is in use elsewhere, the node belongs to another cluster, or it does not answer at its stated address; those
+    /// of a catalog command.
+    pub async fn join(&self, request: JoinRequest) -> Result<JoinResponse, Failure> {
+        let membership = self.cluster.require_info()?;
+        let greeting = request.from.unwrap_or_default();
+        let conflict = |text: String| Err(Failure::new(Reason::NodeConflict, text));
+        if !greeting.cluster_id.is_empty() && greeting.cluster_id != membership.cluster_id {
+            return conflict(format!(
+                "the node belongs to cluster {}, not to {}",
+                greeting.cluster_id, membership.cluster_id
+            ));
+        }
+        let joining = greeted(greeting.node.clone())?;
+        self.cluster.check_accepts_nodes()?;
+        self.replication.check_may_take_part(&joining, &greeting)?;
+        self.check_registration(&joining).await?;
+        if !greeting.cluster_id.is_empty() && joining.node_id != self.cluster.node_id() {
+            self.replication.admit(&greeting)?;
+        }
+        self.register(joining).await?;
+        Ok(JoinResponse { cluster_id: membership.cluster_id.clone(), shard_count: membership.first_shard_count })
+    }
+
+    /// Verifies a registration, since anybody may claim to be a node: greets the node at its stated address, and checks that no other
+    /// running node has its id.
+    ///
+    /// # Errors
+    /// NODE_CONFLICT.
+    pub(crate) async fn check_registration(&self, joining: &Node) -> Result<(), Failure> {
+        let conflict = |text: String| Err(Failure::new(Reason::NodeConflict, text));
+        let is = |one: &Node, other: &Node| (one.node_id, one.incarnation) == (other.node_id, other.incarnation);
+        let mut holders = vec![self.replication.node().clone()];
+        // Use the registered address. The latest known one may come from the joining node itself.
+        holders.extend(self.cluster.known_nodes().remove(&joining.node_id).map(|known| known.node));
+        // The joining node may be this one, since the catalog's leader registers its own start through another node.
+        let is_own = joining == self.replication.node();
+        let has_the_id = |holder: &&Node| !is_own && holder.node_id == joining.node_id && *holder != joining;
+        for holder in holders.iter().filter(has_the_id) {
+            // Also ask the other nodes, since the holder of the id may be running although this node cannot reach it. If the holder has the
+            // joining node's data, it is an earlier process of that node. Such a process has ended, unless somebody has started a copy of
+            // the data.
+            let answers = holder.node_id == self.cluster.node_id()
+                || self
+                    .greet_at(&holder.address)
+                    .await
+                    .is_ok_and(|reached| is(&reached, holder) && reached != *joining);
+            if answers || !is(holder, joining) && self.is_linked_anywhere(holder.node_id).await {
+                let text = format!(
+                    "node {} runs at {} already, so the node at {} needs another --node-id",
+                    holder.node_id, holder.address, joining.address
+                );
+                let failure = Failure::new(Reason::NodeConflict, text).with(TAKEN_ID, holder.node_id);
+                return Err(if answers { failure.with(HOLDER_ANSWERS, true) } else { failure });
+            }
+        }
+        let (id, address) = (joining.node_id, &joining.address);
+        let has_other_data = |holder: &Node| holder.node_id == id && !is(holder, joining);
+        match self.greet_at(address).await {
+            Ok(reached) if reached == *joining && holders.iter().any(has_other_data) => {
+                self.check_data_may_be_given_up(id).await
+            }
+            Ok(reached) if reached == *joining => Ok(()),
+            Ok(reached) => conflict(format!(
+                "{reached} answers at the address that node {id} gives as its own: check its --advertise"
+            )),
+            Err(failure) => {
+                conflict(format!("node {id} is not reached at {address}, which it gives as its address: {failure}"))
+            }
+        }
+    }
+
+    /// Checks that every shard can do without a node's earlier data, which is refused for good once the node is admitted without it. Its
+    /// disk may only be unmounted.
+    async fn check_data_may_be_given_up(&self, node_id: u64) -> Result<(), Failure> {
+        let shard_ids = self.surveyor.shared_survey().await.shards_that_need(node_id);
+        if shard_ids.is_empty() {
+            return Ok(());
+        }
+        let text = format!(
+            "node {node_id} does not have its data, and without it there is no majority in {}. Mount its disk and restart it, or start \
+             the other nodes that are down",
+            named_shards(&shard_ids)
+        );
+        Err(Failure::new(Reason::NodeConflict, text))
+    }
+
+    /// Greets the node at an address, and returns its identity.
+    async fn greet_at(&self, address: &str) -> Result<Node, Failure> {
+        greeted(self.ask_who(address).await?.from.unwrap_or_default().node)
+    }
+
+    async fn ask_who(&self, address: &str) -> Result<GreetResponse, Failure> {
+        let request = GreetRequest { from: Some(self.replication.greeting()), expected_nodes: 0, founding: None };
+        self.peers.greet(address, request, GREET_TIMEOUT).await
+    }
+
+    /// Whether any node of the cluster has a link to `node_id`.
+    async fn is_linked_anywhere(&self, node_id: u64) -> bool {
+        if self.replication.is_connected(node_id) {
+            return true;
+        }
+        let own_id = self.cluster.node_id();
+        let others =
+            self.cluster.members().into_values().filter(|node| node.node_id != own_id && node.node_id != node_id);
+        let asked = others.map(|node| async move {
+            let answer = self.ask_who(&node.address).await;
+            // A node that does not answer cannot confirm a link.
+            answer.is_ok_and(|answer| answer.linked_node_ids.contains(&node_id))
+        });
+        futures::future::join_all(asked).await.contains(&true)
+    }
+
+    pub(super) async fn register(&self, node: Node) -> Result<(), Failure> {
+        let command = Kind::RegisterNode(RegisterNode { node: Some(node.into()) });
+        let deadline = Instant::now() + COMMAND_TIMEOUT;
+        self.router.command(CATALOG_SHARD, Command::own(command), deadline, true).await.map(drop)
+    }
+}
+
+pub(crate) fn greeted(node: Option<cirrus_proto::internal::v1::MemberNode>) -> Result<Node, Failure> {
+    let node = node.ok_or_else(|| Failure::invalid_field("node", "is missing"))?;
+    for (field, address) in [("address", &node.address), ("http_address", &node.http_address)] {
+        if address.len() > ADDRESS_BYTES_MAX {
+            return Err(Failure::invalid_field(
+                field,
+                format!("has {} bytes, the limit is {ADDRESS_BYTES_MAX}", address.len()),
+            ));
+        }
+        if address.contains(char::is_control) {
+            return Err(Failure::invalid_field(field, format!("{address:?} contains a control character")));
+        }
+    }
+    Node::try_from(node).map_err(|error| Failure::invalid_field("node", error.to_string()))
+}

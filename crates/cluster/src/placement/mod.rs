@@ -1,0 +1,99 @@
+//! Decides where replicas belong, and brings them there. The decisions themselves are the pure functions in `planning`.
+//!
+//! ```text
+//! operators ─► Placement ─┐                                        each shard's leader
+//!                         ├─► LayoutEditor ─► the catalog's layout ─► Reconciler ─► changes of members, hand-overs, splits
+//! survey ────► Planner ───┘
+//! ```
+
+mod hand_overs;
+pub(crate) mod layout_editor;
+mod nodes;
+pub(crate) mod planner;
+pub(crate) mod reconciler;
+mod settings;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_evaluator::catalog;
+use cirrus_proto::v1::{FinalizeUpgradeRequest, FinalizeUpgradeResponse, ListEventsRequest, ListEventsResponse};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
+use cirrus_replication::Replication;
+use tokio::time::Instant;
+
+use self::layout_editor::LayoutEditor;
+use crate::planning::default_leader;
+use crate::status::survey::{Surveyor, no_catalog};
+use crate::view::ClusterView;
+
+/// Serves operators' requests about nodes, moves, splits, settings and upgrades.
+pub struct Placement {
+    cluster: Arc<ClusterView>,
+    replication: Arc<Replication>,
+    surveyor: Arc<Surveyor>,
+    editor: Arc<LayoutEditor>,
+}
+
+impl Placement {
+    /// Creates it from the parts that it uses.
+    pub fn new(
+        cluster: &Arc<ClusterView>,
+        replication: &Arc<Replication>,
+        surveyor: &Arc<Surveyor>,
+        editor: &Arc<LayoutEditor>,
+    ) -> Arc<Self> {
+        Arc::new(Placement {
+            cluster: cluster.clone(),
+            replication: replication.clone(),
+            surveyor: surveyor.clone(),
+            editor: editor.clone(),
+        })
+    }
+
+    /// Returns the last events.
+    ///
+    /// # Errors
+    /// NOT_READY, DEADLINE_EXCEEDED.
+    pub async fn list_events(&self, _: ListEventsRequest, deadline: Instant) -> Result<ListEventsResponse, Failure> {
+        self.surveyor.catch_up(deadline).await?;
+        let shard = self.replication.shard(CATALOG_SHARD).ok_or_else(no_catalog)?;
+        Ok(ListEventsResponse { events: catalog::events(&shard.view())? })
+    }
+
+    /// Raises the feature level, even if nodes run with `--preserve-downgrade`.
+    ///
+    /// # Errors
+    /// CHANGE_REFUSED if a node does not answer, or runs an older version.
+    pub async fn finalize_upgrade(
+        &self,
+        _: FinalizeUpgradeRequest,
+        deadline: Instant,
+    ) -> Result<FinalizeUpgradeResponse, Failure> {
+        let survey = self.surveyor.catch_up(deadline).await?;
+        if self.replication.feature_level() < feature_level::MAX {
+            for node in survey.merged().nodes {
+                let problem = match node.details {
+                    Some(details) if details.feature_level_max >= feature_level::MAX => continue,
+                    Some(details) => format!("still runs version {}: upgrade it first", details.version),
+                    None => {
+                        "does not answer, so its version is unknown: start it, if necessary with an empty directory"
+                            .to_owned()
+                    }
+                };
+                return Err(Failure::new(Reason::ChangeRefused, format!("node {} {problem}", node.node_id)));
+            }
+            self.editor.raise_feature_level(deadline).await?;
+        }
+        Ok(FinalizeUpgradeResponse { feature_level: feature_level::MAX })
+    }
+
+    /// Hands over the leadership of every shard that has another reachable voter. This node continues as a follower.
+    pub async fn hand_over(&self, bound: Duration) {
+        let layout = self.cluster.layout();
+        let preferred = |shard_id, voters: &_| {
+            layout.shards.get(&shard_id).map(|shard| shard.leader).or_else(|| default_leader(shard_id, voters))
+        };
+        self.replication.hand_over(bound, preferred).await;
+    }
+}

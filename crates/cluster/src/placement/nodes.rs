@@ -1,0 +1,185 @@
+//! Operators' requests to add, drain and remove nodes, to split shards, and to see or pause the moves.
+
+use std::collections::BTreeSet;
+
+use cirrus_proto::v1::{
+    AddNodeRequest, AddNodeResponse, DrainNodeRequest, DrainNodeResponse, GetPlanRequest, GetPlanResponse,
+    PauseMovesRequest, PauseMovesResponse, RemoveNodeRequest, RemoveNodeResponse, SplitShardsRequest,
+    SplitShardsResponse,
+};
+use cirrus_proto::{Failure, Reason};
+use tokio::time::Instant;
+
+use super::Placement;
+use crate::membership::registrar::ADDRESS_BYTES_MAX;
+use crate::planning::{Departure, Draft, NodeFacts, check_zone};
+
+/// Maximum number of ids that are reserved for nodes which have not joined. Beyond it, the lowest reservation is dropped.
+pub(super) const EXPECTED_NODES_MAX: usize = 64;
+
+impl Placement {
+    /// Reserves an id for the node at an address. If that node is already expected, or runs, returns its id.
+    ///
+    /// # Errors
+    /// INVALID_FIELD; CHANGE_REFUSED if no node can join the cluster.
+    pub async fn add_node(&self, request: AddNodeRequest, deadline: Instant) -> Result<AddNodeResponse, Failure> {
+        let AddNodeRequest { address, zone, dry_run } = request;
+        check_address(&address).map_err(|problem| Failure::invalid_field("address", problem))?;
+        check_zone(&zone).map_err(|problem| Failure::invalid_field("zone", problem))?;
+        self.cluster.check_accepts_nodes().map_err(|failure| Failure { reason: Reason::ChangeRefused, ..failure })?;
+        let members = self.cluster.members();
+        self.editor
+            .change_layout(dry_run, deadline, move |draft| {
+                let runs = |id: &u64| draft.observed.nodes.get(id).is_some_and(|facts| facts.silent_for.is_none());
+                let running: Vec<_> = members.values().filter(|node| runs(&node.node_id)).collect();
+                let join = running.iter().map(|node| node.address.clone()).collect();
+                let node_id = match running.iter().find(|node| node.address == address) {
+                    Some(node) => node.node_id,
+                    None => reserve_id(draft, &address),
+                };
+                let mut observed = draft.observed.clone();
+                observed.nodes.entry(node_id).or_insert_with(|| NodeFacts::fresh(&zone));
+                Ok(AddNodeResponse { node_id, join, plan: Some(Draft::new(draft.layout.clone(), observed).plan()) })
+            })
+            .await
+    }
+
+    /// Begins to move everything off a node, or cancels that.
+    ///
+    /// # Errors
+    /// INVALID_FIELD for an unknown node; CHANGE_REFUSED, with what would be lost.
+    pub async fn drain_node(&self, request: DrainNodeRequest, deadline: Instant) -> Result<DrainNodeResponse, Failure> {
+        let DrainNodeRequest { node_id, dry_run, accept_fewer_replicas, cancel } = request;
+        self.editor
+            .change_layout(dry_run, deadline, move |draft| {
+                match cancel {
+                    true => draft.stay(node_id)?,
+                    false => draft.depart(Departure { node_id, accept_fewer_replicas, ..Departure::default() })?,
+                }
+                Ok(DrainNodeResponse { plan: Some(draft.plan()) })
+            })
+            .await
+    }
+
+    /// Begins to remove a node.
+    ///
+    /// # Errors
+    /// Like [`Self::drain_node`].
+    pub async fn remove_node(
+        &self,
+        request: RemoveNodeRequest,
+        deadline: Instant,
+    ) -> Result<RemoveNodeResponse, Failure> {
+        let RemoveNodeRequest { node_id, dry_run, accept_fewer_replicas, replacement_node_id } = request;
+        self.editor
+            .change_layout(dry_run, deadline, move |draft| {
+                draft.depart(Departure { node_id, is_final: true, accept_fewer_replicas, replacement_node_id })?;
+                Ok(RemoveNodeResponse { plan: Some(draft.plan()) })
+            })
+            .await
+    }
+
+    /// Plans splits, or cancels those that have not begun.
+    ///
+    /// # Errors
+    /// INVALID_FIELD; CHANGE_REFUSED.
+    pub async fn split_shards(
+        &self,
+        request: SplitShardsRequest,
+        deadline: Instant,
+    ) -> Result<SplitShardsResponse, Failure> {
+        self.editor
+            .change_layout(request.dry_run, deadline, move |draft| {
+                match request.cancel {
+                    true => draft.cancel_splits(),
+                    false => draft.plan_splits(request)?,
+                }
+                Ok(SplitShardsResponse { plan: Some(draft.plan()) })
+            })
+            .await
+    }
+
+    /// Returns the running and the coming moves.
+    ///
+    /// # Errors
+    /// NOT_READY; CHANGE_REFUSED at the first feature level.
+    pub async fn get_plan(&self, _: GetPlanRequest, deadline: Instant) -> Result<GetPlanResponse, Failure> {
+        self.editor.change_layout(true, deadline, |draft| Ok(GetPlanResponse { plan: Some(draft.plan()) })).await
+    }
+
+    /// Pauses or resumes the moves.
+    ///
+    /// # Errors
+    /// Like [`Self::get_plan`], and those of a catalog command.
+    pub async fn pause_moves(
+        &self,
+        request: PauseMovesRequest,
+        deadline: Instant,
+    ) -> Result<PauseMovesResponse, Failure> {
+        self.editor
+            .change_layout(false, deadline, move |draft| {
+                if draft.layout.paused == request.resume {
+                    draft.layout.paused = !request.resume;
+                    draft.events.push(format!("moves were {}", if request.resume { "resumed" } else { "paused" }));
+                }
+                Ok(PauseMovesResponse {})
+            })
+            .await
+    }
+}
+
+fn reserve_id(draft: &mut Draft, address: &str) -> u64 {
+    let layout = &mut draft.layout;
+    if let Some((node_id, _)) = layout.expected_nodes.iter().find(|(_, expected)| *expected == address) {
+        return *node_id;
+    }
+    let taken: BTreeSet<u64> =
+        layout.nodes.keys().chain(&layout.removed_node_ids).chain(layout.expected_nodes.keys()).copied().collect();
+    // If somebody has taken the highest possible id, begin again at the lowest.
+    let mut node_id = taken.last().and_then(|highest| highest.checked_add(1)).unwrap_or(1);
+    while taken.contains(&node_id) {
+        node_id += 1;
+    }
+    if layout.expected_nodes.len() >= EXPECTED_NODES_MAX {
+        layout.expected_nodes.pop_first();
+    }
+    layout.expected_nodes.insert(node_id, address.to_owned());
+    draft.events.push(format!("node {node_id} is expected at {address}"));
+    node_id
+}
+
+/// Accepts only plain names, since the address becomes part of a command line.
+pub(super) fn check_address(address: &str) -> Result<(), String> {
+    if address.len() > ADDRESS_BYTES_MAX {
+        return Err(format!("has {} bytes, the limit is {ADDRESS_BYTES_MAX}", address.len()));
+    }
+    let is_host = |host: &str| {
+        !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:[]".contains(&byte))
+    };
+    match address.rsplit_once(':') {
+        Some(("0.0.0.0" | "[::]", _)) => Err(format!("other nodes cannot reach {address}: name the machine")),
+        Some((host, port)) if is_host(host) && port.parse::<std::num::NonZeroU16>().is_ok() => Ok(()),
+        _ => Err(format!("{address:?} does not have the form host:port, with a port from 1 to 65535")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cirrus_proto::internal::v1::StoredLayout;
+
+    use super::*;
+    use crate::planning::Observed;
+
+    #[test]
+    fn each_new_address_gets_an_id_of_its_own() {
+        let mut draft = Draft::new(StoredLayout::default(), Observed::default());
+        let ids: Vec<u64> = (1..=100).map(|port| reserve_id(&mut draft, &format!("host:{port}"))).collect();
+        assert_eq!((ids, draft.layout.expected_nodes.len()), (Vec::from_iter(1..=100), EXPECTED_NODES_MAX));
+    }
+
+    #[test]
+    fn nodes_can_be_added_after_one_with_the_highest_id() {
+        let layout = StoredLayout { removed_node_ids: vec![1, u64::MAX], ..StoredLayout::default() };
+        assert_eq!(reserve_id(&mut Draft::new(layout, Observed::default()), "host:1"), 2);
+    }
+}

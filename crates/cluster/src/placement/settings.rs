@@ -1,0 +1,88 @@
+//! Operators' requests to read and change the cluster's settings.
+
+use cirrus_proto::internal::v1::StoredLayout;
+use cirrus_proto::settings::REPLICATION_FACTOR;
+use cirrus_proto::v1::change_settings_request::Change;
+use cirrus_proto::v1::{
+    ChangeSettingsRequest, ChangeSettingsResponse, ClusterSettings, GetSettingsRequest, GetSettingsResponse, Setting,
+};
+use cirrus_proto::{Failure, Reason, settings};
+use tokio::time::Instant;
+
+use super::Placement;
+use crate::planning::Draft;
+
+pub(super) const VERSIONS_KEPT: usize = 20;
+
+impl Placement {
+    /// Returns the kept versions of the settings.
+    ///
+    /// # Errors
+    /// NOT_READY, DEADLINE_EXCEEDED.
+    pub async fn get_settings(&self, _: GetSettingsRequest, deadline: Instant) -> Result<GetSettingsResponse, Failure> {
+        self.surveyor.catch_up(deadline).await?;
+        Ok(GetSettingsResponse { versions: versions(&self.cluster.layout()) })
+    }
+
+    /// Makes a new version of the settings, unless it would equal the current one.
+    ///
+    /// # Errors
+    /// INVALID_FIELD; CHANGE_REFUSED at the first feature level.
+    pub async fn change_settings(
+        &self,
+        request: ChangeSettingsRequest,
+        deadline: Instant,
+    ) -> Result<ChangeSettingsResponse, Failure> {
+        let change = request.change.ok_or_else(|| Failure::invalid_field("change", "one must be set"))?;
+        let now_ms = self.cluster.now_ms();
+        let settings = self.editor.change_layout(false, deadline, move |draft| apply(draft, &change, now_ms)).await?;
+        Ok(ChangeSettingsResponse { settings: Some(settings) })
+    }
+}
+
+/// Returns the kept versions. The first version of all is 0, in which nothing is set.
+fn versions(layout: &StoredLayout) -> Vec<ClusterSettings> {
+    if layout.settings.is_empty() { vec![ClusterSettings::default()] } else { layout.settings.clone() }
+}
+
+fn apply(draft: &mut Draft, change: &Change, now_ms: u64) -> Result<ClusterSettings, Failure> {
+    let mut versions = versions(&draft.layout);
+    let current = versions.last().cloned().unwrap_or_default();
+    let mut values = current.values.clone();
+    let event = match change {
+        Change::Set(Setting { name, value }) => {
+            settings::check(name, *value)?;
+            values.insert(name.clone(), *value);
+            format!("{name} is {value}")
+        }
+        Change::Reset(name) => {
+            values.remove(settings::find(name)?.name);
+            format!("{name} has its default again")
+        }
+        Change::RollbackTo(version) => {
+            let earlier = versions.iter().find(|kept| kept.version == *version).ok_or_else(|| {
+                let (first, last) = (versions[0].version, current.version);
+                Failure::invalid_field(
+                    "rollback_to",
+                    format!("must be a kept version, {first} to {last}, not {version}"),
+                )
+            })?;
+            values.clone_from(&earlier.values);
+            format!("the values of version {version} apply again")
+        }
+    };
+    if values == current.values {
+        return Ok(current);
+    }
+    let nodes = draft.layout.staying_nodes() as u64;
+    let factor = values.get(REPLICATION_FACTOR.name).copied().unwrap_or(0);
+    if factor > nodes.max(draft.layout.setting(&REPLICATION_FACTOR)) {
+        let text = format!("{factor} replicas need {factor} nodes, and the cluster has {nodes}: `cirrus cluster add`");
+        return Err(Failure::new(Reason::ChangeRefused, text));
+    }
+    let next = ClusterSettings { version: current.version.saturating_add(1), changed_at_ms: now_ms, values };
+    draft.events.push(format!("settings, version {}: {event}", next.version));
+    versions.push(next.clone());
+    draft.layout.settings = versions.split_off(versions.len().saturating_sub(VERSIONS_KEPT));
+    Ok(next)
+}

@@ -1,0 +1,151 @@
+//! Asks the surviving nodes to take the steps of a recovery, and takes them on this one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cirrus_proto::internal::v1::recovery_request::Kind;
+use cirrus_proto::internal::v1::{
+    Blank, LostNodes, Membership, RecoveryAnswer, RecoveryRequest, execute_request, execute_response,
+};
+use cirrus_proto::{CATALOG_SHARD, Failure};
+use cirrus_replication::{Recipient, Replication};
+use tokio::time::Instant;
+
+use super::{ANSWER_TIMEOUT, PAUSE, refused};
+use crate::peers::PeerClient;
+use crate::placement::layout_editor::LayoutEditor;
+use crate::replicas::reader::REQUEST_TIMEOUT;
+use crate::routing::Router;
+use crate::view::ClusterView;
+
+/// Both ends of the requests between nodes during a recovery.
+pub struct RecoveryPeers {
+    cluster: Arc<ClusterView>,
+    router: Arc<Router>,
+    replication: Arc<Replication>,
+    peers: Arc<PeerClient>,
+    editor: Arc<LayoutEditor>,
+}
+
+impl RecoveryPeers {
+    /// Creates it from the parts that it uses.
+    pub fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        replication: &Arc<Replication>,
+        peers: &Arc<PeerClient>,
+        editor: &Arc<LayoutEditor>,
+    ) -> Arc<Self> {
+        Arc::new(RecoveryPeers {
+            cluster: cluster.clone(),
+            router: router.clone(),
+            replication: replication.clone(),
+            peers: peers.clone(),
+            editor: editor.clone(),
+        })
+    }
+
+    /// Takes a step of a recovery for the node that runs it.
+    ///
+    /// # Errors
+    /// NOT_LEADER or NO_LEADER if the catalog's leader must take it; CHANGE_REFUSED; those of a catalog command.
+    pub async fn answer_recovery(
+        &self,
+        shard_id: u32,
+        request: RecoveryRequest,
+        deadline: Instant,
+    ) -> Result<RecoveryAnswer, Failure> {
+        self.cluster.check_has_history()?;
+        let mut answer = RecoveryAnswer::default();
+        match request.kind.ok_or_else(|| Failure::invalid_field("kind", "one must be set"))? {
+            Kind::DescribeNode(_) => {
+                let layout = self.cluster.layout();
+                (answer.recoveries, answer.restore_token) = (layout.recoveries(), layout.restore_token());
+                answer.survivors = self.replication.shards().values().map(|shard| shard.survivor()).collect();
+            }
+            Kind::ForceMembers(members) => self.force_members(shard_id, members).await?,
+            Kind::AdoptSplit(split) => self.editor.redraft(deadline, |draft| draft.adopt_split(split)).await?,
+            Kind::GiveUp(lost) => self.give_up(&lost, deadline).await?,
+        }
+        Ok(answer)
+    }
+
+    /// Asks a node, which may be this one.
+    pub(super) async fn ask_survivor(
+        &self,
+        node: &Recipient,
+        shard_id: u32,
+        kind: Kind,
+        deadline: Instant,
+    ) -> Result<RecoveryAnswer, Failure> {
+        let request = RecoveryRequest { kind: Some(kind) };
+        if node.node_id == self.cluster.node_id() {
+            return Box::pin(self.answer_recovery(shard_id, request, deadline)).await;
+        }
+        match self.peers.ask(node, shard_id, execute_request::Kind::Recovery(request), deadline).await? {
+            Some(execute_response::Kind::Recovery(answer)) => Ok(answer),
+            _ => Err(Failure::internal(format!("{node} answered with something else"))),
+        }
+    }
+
+    /// Asks the catalog's leader, and waits for one during an election.
+    pub(super) async fn ask_catalog_leader(&self, kind: Kind) -> Result<RecoveryAnswer, Failure> {
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let ask = |leader: Recipient| {
+            let kind = kind.clone();
+            async move { self.ask_survivor(&leader, CATALOG_SHARD, kind, deadline).await }
+        };
+        self.router.with_leader(CATALOG_SHARD, deadline, ask).await
+    }
+
+    pub(super) fn recipients(&self) -> BTreeMap<u64, Recipient> {
+        self.cluster.members().iter().map(|(node_id, node)| (*node_id, node.into())).collect()
+    }
+
+    pub(super) async fn ask_each(
+        &self,
+        nodes: BTreeMap<u64, Recipient>,
+        kind: Kind,
+        deadline: Instant,
+    ) -> Vec<(u64, Result<RecoveryAnswer, Failure>)> {
+        let ask = |(node_id, node): (u64, Recipient)| {
+            let kind = kind.clone();
+            async move { (node_id, self.ask_survivor(&node, CATALOG_SHARD, kind, deadline).await) }
+        };
+        futures::future::join_all(nodes.into_iter().map(ask).collect::<Vec<_>>()).await
+    }
+
+    /// Waits until every node that answers knows a change of the layout, but not beyond the deadline.
+    pub(super) async fn await_nodes(&self, deadline: Instant, knows: impl Fn(&RecoveryAnswer) -> bool) {
+        while Instant::now() < deadline {
+            let answers = self
+                .ask_each(
+                    self.recipients(),
+                    Kind::DescribeNode(Blank {}),
+                    deadline.min(Instant::now() + ANSWER_TIMEOUT),
+                )
+                .await;
+            if answers.iter().flat_map(|(_, answer)| answer).all(&knows) {
+                return;
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Runs in a task of its own, since a group that has been stopped must be started again even if the caller leaves.
+    async fn force_members(&self, shard_id: u32, members: Membership) -> Result<(), Failure> {
+        let replication = self.replication.clone();
+        tokio::spawn(async move { replication.force_members(shard_id, members).await })
+            .await
+            .map_err(Failure::internal)?
+    }
+
+    /// On the catalog's leader: removes the lost nodes. That takes two changes, since only a node without replicas can be removed.
+    async fn give_up(&self, lost: &LostNodes, deadline: Instant) -> Result<(), Failure> {
+        if lost.node_ids.contains(&self.cluster.node_id()) {
+            return Err(refused(format!("node {} is running", self.cluster.node_id())));
+        }
+        self.editor.redraft(deadline, |draft| draft.give_up(lost)).await?;
+        self.editor.redraft(deadline, |draft| draft.remove_given_up(&lost.node_ids)).await
+    }
+}

@@ -1,0 +1,71 @@
+//! Creates the replicas that leaders ask for, and remembers why that failed, so that the planner can choose another node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_proto::v1::NodeDetails;
+use cirrus_replication::{Replication, WantedReplica};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use crate::health::HealthSource;
+use crate::routing::Router;
+use crate::tasks::Tasks;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// How long a failure is reported. Only another attempt can show that its cause is gone.
+const REPORTED_FOR: Duration = Duration::from_secs(30);
+
+/// Creates the replicas that leaders ask for.
+pub struct ReplicaCreator {
+    router: Arc<Router>,
+    replication: Arc<Replication>,
+    /// The last failure of each shard whose replica could not be created.
+    failures: Mutex<BTreeMap<u32, (Instant, String)>>,
+}
+
+impl ReplicaCreator {
+    /// Creates it from the parts that it uses.
+    pub fn new(router: &Arc<Router>, replication: &Arc<Replication>) -> Arc<Self> {
+        Arc::new(ReplicaCreator {
+            router: router.clone(),
+            replication: replication.clone(),
+            failures: Mutex::default(),
+        })
+    }
+
+    /// Starts to work off the leaders' requests.
+    pub fn start(self: &Arc<Self>, wanted: mpsc::Receiver<WantedReplica>, tasks: &Tasks) {
+        tasks.spawn("creating replicas", self.clone().create_all(wanted));
+    }
+
+    async fn create_all(self: Arc<Self>, mut wanted: mpsc::Receiver<WantedReplica>) {
+        while let Some(replica) = wanted.recv().await {
+            let shard_id = replica.shard_id();
+            // An outdated node, which runs on an older copy of its data, must not take part. This has already been logged.
+            if self.replication.outdated().is_some() || !self.router.accepts_empty_replica(shard_id) {
+                continue;
+            }
+            let Err(failure) = self.replication.begin_replica(replica).await else {
+                self.failures.lock().remove(&shard_id);
+                continue;
+            };
+            let before = self.failures.lock().insert(shard_id, (Instant::now(), failure.message.clone()));
+            if before.is_none_or(|(at, problem)| problem != failure.message || at.elapsed() >= REPORTED_FOR) {
+                tracing::error!(shard = shard_id, %failure, "cannot create a replica");
+            }
+            // Pause, since the leader repeats its request many times a second.
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+impl HealthSource for ReplicaCreator {
+    fn describe(&self, details: &mut NodeDetails) {
+        let latest = self.failures.lock().values().max().cloned();
+        details.new_replica_problem =
+            latest.filter(|(at, _)| at.elapsed() < REPORTED_FOR).unzip().1.unwrap_or_default();
+    }
+}

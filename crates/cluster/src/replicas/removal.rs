@@ -1,0 +1,57 @@
+//! Finds this node's replicas that their shards may have removed, and asks other nodes for proof, so that their data can be deleted.
+
+use std::sync::Arc;
+
+use cirrus_proto::{CATALOG_SHARD, Failure};
+use cirrus_replication::Replication;
+
+use crate::peers::PeerClient;
+use crate::tasks::{Cadence, Next, Task};
+use crate::view::ClusterView;
+
+/// The task that deletes replicas which have moved away.
+pub struct ReplicaRemoval {
+    cluster: Arc<ClusterView>,
+    replication: Arc<Replication>,
+    peers: Arc<PeerClient>,
+}
+
+impl ReplicaRemoval {
+    /// Creates the task from the parts that it uses.
+    pub fn new(cluster: &Arc<ClusterView>, replication: &Arc<Replication>, peers: &Arc<PeerClient>) -> Self {
+        ReplicaRemoval { cluster: cluster.clone(), replication: replication.clone(), peers: peers.clone() }
+    }
+
+    async fn check(&self, shard_id: u32) -> Result<(), Failure> {
+        let Some((_, leader)) = self.replication.reported_leader(shard_id) else { return Ok(()) };
+        let described = self.peers.describe_replica(&self.cluster.recipient(&leader), shard_id).await?;
+        self.replication.remove_if_excluded(shard_id, &described).await
+    }
+}
+
+impl Task for ReplicaRemoval {
+    const NAME: &str = "deleting replicas that have moved away";
+    const CADENCE: Cadence = Cadence::every_ms(1000);
+
+    async fn run(&mut self) -> Result<Next, Failure> {
+        // Never touch the data of a node that is shut out: its operator may still need it.
+        if self.replication.outdated().is_some() || self.replication.failed().is_some() {
+            return Ok(Next::Done);
+        }
+        let layout = self.cluster.layout();
+        for shard_id in self.replication.stored_shards() {
+            // A shard may have left and returned while this node was down. The old replica is then in the way of the new one.
+            let is_abandoned = self.replication.shard(shard_id).is_none_or(|shard| shard.leader().borrow().is_overdue);
+            let has_moved =
+                layout.shards.get(&shard_id).is_some_and(|wanted| !wanted.voters.contains(&self.cluster.node_id()));
+            let is_doubtful = is_abandoned || has_moved && shard_id != CATALOG_SHARD;
+            if is_doubtful
+                && self.replication.stores_replica(shard_id)
+                && let Err(failure) = self.check(shard_id).await
+            {
+                tracing::warn!(shard = shard_id, %failure, "a replica that may have moved away is kept for now");
+            }
+        }
+        Ok(Next::Period)
+    }
+}

@@ -1,0 +1,150 @@
+//! Turns the commands in a log into the changes that a subscriber has asked for.
+
+use bytes::Bytes;
+use cirrus_encryption::Keys;
+use cirrus_engine::{effect, restoring};
+use cirrus_evaluator::databases::database_message;
+use cirrus_proto::Failure;
+use cirrus_proto::history::LoggedCommand;
+use cirrus_proto::internal::v1::{CommandRecord, Effect, LogCursor, Table};
+use cirrus_proto::name::{ProcedureName, is_name};
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::{Cause, Change, ChangedDatabase, ChangedKey, FollowRequest, KeyValuePair, RequestId, SlotRange};
+
+/// Maximum length of a prefix, a user and a procedure, in bytes.
+const FILTER_BYTES_MAX: usize = 4096;
+
+pub(super) struct Filter {
+    prefix: Bytes,
+    user: Bytes,
+    has_databases: bool,
+    /// The library, its version and its function. Each may be left open.
+    procedure: Option<(String, Option<u64>, Option<String>)>,
+    with_restores: bool,
+}
+
+impl Filter {
+    pub(super) fn new(request: &FollowRequest, has_databases: bool) -> Result<Filter, Failure> {
+        let FollowRequest { prefix, user, procedure, .. } = request;
+        for (field, bytes) in [("prefix", prefix.len()), ("user", user.len()), ("procedure", procedure.len())] {
+            if bytes > FILTER_BYTES_MAX {
+                return Err(Failure::invalid_field(
+                    field,
+                    format!("has {bytes} bytes, the limit is {FILTER_BYTES_MAX}"),
+                ));
+            }
+        }
+        let procedure = (!procedure.is_empty()).then(|| parse_procedure(procedure)).transpose()?;
+        Ok(Filter {
+            prefix: prefix.clone(),
+            user: user.clone(),
+            has_databases: has_databases && prefix.is_empty(),
+            procedure,
+            with_restores: request.with_restores,
+        })
+    }
+
+    /// Returns the only slot in which something can pass, if there is one.
+    pub(super) fn slot(&self) -> Option<SlotRange> {
+        let has_tag = routing_key(&self.prefix).len() < self.prefix.len();
+        has_tag
+            .then(|| SlotRange::of_key(&self.prefix))
+            .or_else(|| (!self.user.is_empty() && !self.user.contains(&b'}')).then(|| SlotRange::of_user(&self.user)))
+    }
+
+    fn passes_procedure(&self, record: &CommandRecord) -> bool {
+        let Some((library, version, function)) = &self.procedure else { return true };
+        ProcedureName::parse(&record.procedure).is_ok_and(|called| {
+            called.library == library
+                && version.is_none_or(|version| version == record.library_version)
+                && function.as_ref().is_none_or(|function| function == called.function)
+        })
+    }
+
+    /// Returns the part of a command that passes; `None` if nothing does.
+    pub(super) fn change(
+        &self,
+        command: &LoggedCommand<'_>,
+        cursor: &LogCursor,
+        ring: &Keys,
+    ) -> Result<Option<Change>, Failure> {
+        let (record, mut keys, mut databases) = (command.record, Vec::new(), Vec::new());
+        let passes_as_restore = self.with_restores && record.cause() == Cause::Restore;
+        if !passes_as_restore && !self.passes_procedure(record) {
+            return Ok(None);
+        }
+        for effect in command.effects {
+            match effect.table() {
+                Table::Data => keys.extend(self.key(effect, cursor, ring)?),
+                Table::Sql if self.has_databases => databases.extend(self.database(effect, cursor, ring)?),
+                _ => {}
+            }
+        }
+        let request_id =
+            || RequestId { client_id: record.client_id.clone(), sequence: record.sequence, ..Default::default() };
+        Ok((keys.len() + databases.len() > 0).then(|| Change {
+            address: Some(command.address),
+            at_ms: command.at_ms,
+            cause: record.cause,
+            caller: record.caller.clone(),
+            procedure: ProcedureName::parse(&record.procedure)
+                .map(|name| format!("{}.{}", name.library, name.function))
+                .unwrap_or_default(),
+            library_version: record.library_version,
+            request_id: (!record.client_id.is_empty()).then(request_id),
+            routing_key: record.routing_key.clone(),
+            keys,
+            databases,
+            restored_to: record.restored_to,
+        }))
+    }
+
+    fn key(&self, effect: &Effect, cursor: &LogCursor, ring: &Keys) -> Result<Option<ChangedKey>, Failure> {
+        let key = &effect.key;
+        let passes = key.starts_with(&self.prefix) && (self.user.is_empty() || routing_key(key) == self.user);
+        // Deleting the leftovers of a split changes nothing.
+        if !passes || !cursor.follows(SlotRange::of_key(key)) {
+            return Ok(None);
+        }
+        let pair = restoring::value_of(&*ring.open_effect(effect)?)?.map(|value| pair_of(key.clone(), value));
+        let removed = pair.is_none();
+        Ok(Some(ChangedKey {
+            pair: pair.or_else(|| Some(KeyValuePair { key: key.clone(), ..Default::default() })),
+            removed,
+        }))
+    }
+
+    /// Every change to a database's pages also changes its entry.
+    fn database(&self, effect: &Effect, cursor: &LogCursor, ring: &Keys) -> Result<Option<ChangedDatabase>, Failure> {
+        let passes =
+            |user: &Bytes| (self.user.is_empty() || *user == self.user) && cursor.follows(SlotRange::of_user(user));
+        let Some(id) = cirrus_sql::database_of_entry(&effect.key).filter(|id| passes(&id.user)) else {
+            return Ok(None);
+        };
+        let entry = effect::value_after(&*ring.open_effect(effect)?)
+            .map(|stored| cirrus_sql::decode_entry(stored))
+            .transpose()?;
+        // An import or a removal in several steps counts once, when it is complete.
+        let counts = entry.as_ref().is_none_or(cirrus_sql::is_live);
+        Ok(counts.then(|| ChangedDatabase { database: Some(database_message(&id)), removed: entry.is_none() }))
+    }
+}
+
+pub(crate) fn pair_of(key: Bytes, value: cirrus_engine::Value) -> KeyValuePair {
+    let cirrus_engine::Value { value, version, expires_at_ms, flags } = value;
+    KeyValuePair { key, value, version, expires_at_ms, flags }
+}
+
+fn parse_procedure(text: &str) -> Result<(String, Option<u64>, Option<String>), Failure> {
+    let has_function = text.contains('.');
+    let whole = if has_function { text.to_owned() } else { format!("{text}.any") };
+    match ProcedureName::parse(&whole) {
+        Ok(name) if is_name(name.library) => {
+            Ok((name.library.to_owned(), name.version, has_function.then(|| name.function.to_owned())))
+        }
+        _ => Err(Failure::invalid_field(
+            "procedure",
+            format!("must be LIBRARY[@VERSION][.FUNCTION], not {:?}", format!("{text:.160}")),
+        )),
+    }
+}

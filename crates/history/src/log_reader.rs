@@ -1,0 +1,42 @@
+//! Reads a shard's log from its replicas, or from the archive once they have purged it.
+
+use std::sync::Arc;
+
+use cirrus_archive::ArchivedLog;
+use cirrus_cluster::{ClusterView, ReplicaReader};
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{LogCursor, LogSegment};
+
+use crate::backup::archiver::Archivers;
+
+/// One reader's way through the logs.
+pub(crate) struct LogReader {
+    cluster: Arc<ClusterView>,
+    reader: Arc<ReplicaReader>,
+    archivers: Arc<Archivers>,
+    /// With the archive's id.
+    archived: Option<(u64, ArchivedLog)>,
+}
+
+impl LogReader {
+    pub(crate) fn new(cluster: &Arc<ClusterView>, reader: &Arc<ReplicaReader>, archivers: &Arc<Archivers>) -> Self {
+        LogReader { cluster: cluster.clone(), reader: reader.clone(), archivers: archivers.clone(), archived: None }
+    }
+
+    /// Returns the next entries after a cursor; none if there are none yet. May leave out changes before `since_ms`.
+    pub(crate) async fn read(&mut self, cursor: &LogCursor, since_ms: u64) -> Result<LogSegment, Failure> {
+        let purged = match self.reader.read_replicas(cursor).await {
+            Err(failure) if failure.is_only_purged() => failure,
+            other => return other,
+        };
+        let Some(target) = self.cluster.backups().archive().cloned() else {
+            return Err(Failure { message: format!("{}, and the cluster has no archive", purged.message), ..purged });
+        };
+        let archived = match self.archived.take_if(|(archive_id, _)| *archive_id == target.archive_id) {
+            Some((_, archived)) => archived,
+            None => ArchivedLog::new(self.archivers.archiver(&target).checked().await?),
+        };
+        let (_, archived) = self.archived.insert((target.archive_id, archived));
+        archived.read(cursor, since_ms).await?.ok_or(purged)
+    }
+}
