@@ -5,8 +5,9 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Reply, reply};
 use cirrus_proto::v1::{SqlExecuteRequest, SqlExecuteResponse};
 
-use crate::batch::evaluate_batch;
-use crate::{Transaction, archiving, commands, split, sweep, transact};
+use crate::commands::batch::evaluate_batch;
+use crate::commands::{single_key, transact};
+use crate::{Transaction, archiving, split, sweep};
 
 /// Runs a key-value command, or a sweep, which removes expired data. Adds the command's writes to the transaction, and returns its reply.
 /// If the command fails, the transaction stays as it was. Procedure calls, SQL, batches with SQL and catalog commands are evaluated
@@ -28,9 +29,9 @@ fn no_sql(_: &SqlExecuteRequest, _: &mut Transaction<'_>) -> Result<SqlExecuteRe
 
 fn run(command: &Command, tx: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
     Ok(match &command.kind {
-        Some(Kind::Put(request)) => reply::Kind::Put(commands::put(request, tx)?),
-        Some(Kind::Delete(request)) => reply::Kind::Delete(commands::delete(request, tx)?.0),
-        Some(Kind::Increment(request)) => reply::Kind::Increment(commands::increment(request, tx)?),
+        Some(Kind::Put(request)) => reply::Kind::Put(single_key::put(request, tx)?),
+        Some(Kind::Delete(request)) => reply::Kind::Delete(single_key::delete(request, tx)?.0),
+        Some(Kind::Increment(request)) => reply::Kind::Increment(single_key::increment(request, tx)?),
         Some(Kind::Batch(request)) => reply::Kind::Batch(evaluate_batch(request, tx, &mut no_sql)?),
         Some(Kind::Transact(request)) => reply::Kind::Transact(transact::transact(request, tx)?),
         Some(Kind::SweepExpired(request)) => reply::Kind::Sweep(sweep::sweep(request, tx)?),

@@ -11,9 +11,9 @@ use cirrus_proto::internal::v1::{ShardScan, ShardScanResult, Table};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{GetRequest, GetResponse, KeyValuePair};
 
-use crate::bounds::check_key;
-use crate::commands::get_response;
-use crate::encoding::{decode_header, decode_value, is_expired};
+use crate::commands::single_key::get_response;
+use crate::state::bounds::check_key;
+use crate::state::encoding::{decode_header, decode_value, is_expired};
 use crate::{ExpiryCheck, ShardHead, View};
 
 /// Maximum number of keys that one page skips because they have expired or belong to other slots.

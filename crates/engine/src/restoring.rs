@@ -5,9 +5,9 @@ use cirrus_proto::internal::v1::{Effect, Table};
 use cirrus_proto::routing::{routing_key, slot};
 use cirrus_proto::{Failure, Reason};
 
-use crate::encoding::{decode_expiry_key, decode_value};
-use crate::head::Guard;
-use crate::revisions::VERSIONS_END;
+use crate::state::encoding::{decode_expiry_key, decode_value};
+use crate::state::head::Guard;
+use crate::state::revisions::VERSIONS_END;
 use crate::{Transaction, Value, effect, split};
 
 /// Maximum size of the keys and values that the restore of one user changes. They must fit into one log entry.

@@ -13,8 +13,8 @@ use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
-use crate::encoding::decode_expiry_key;
 use crate::sessions::{self, Admission};
+use crate::state::encoding::decode_expiry_key;
 use crate::sweep::first_keys;
 use crate::{ShardHead, Transaction, databases, keys, slots_of_command};
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{SweepExpired, SweepOutcome, Table};
 
-use crate::encoding::decode_expiry_key;
+use crate::state::encoding::decode_expiry_key;
 use crate::{Transaction, sessions};
 
 /// Limits how much a sweep removes.

@@ -19,8 +19,8 @@ use cirrus_proto::value::VALUE_DEPTH_MAX;
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
-use crate::batch::at_operation;
-use crate::bounds::{check_key, check_value, check_write_set};
+use crate::commands::batch::at_operation;
+use crate::state::bounds::{check_key, check_value, check_write_set};
 use crate::{schedules, sessions};
 
 /// Maximum length in bytes of an author's name, for example in `uploaded_by`.

@@ -4,7 +4,8 @@ use cirrus_proto::Failure;
 use cirrus_proto::v1::write_operation::Operation;
 use cirrus_proto::v1::{BatchRequest, BatchResponse, SqlExecuteRequest, SqlExecuteResponse, WriteResult, write_result};
 
-use crate::{Transaction, commands};
+use super::single_key;
+use crate::Transaction;
 
 /// A function that runs an SQL operation of a batch. The caller provides it, since the engine does not contain SQLite.
 pub type RunSql<'a> = dyn FnMut(&SqlExecuteRequest, &mut Transaction<'_>) -> Result<SqlExecuteResponse, Failure> + 'a;
@@ -26,21 +27,21 @@ pub fn evaluate_batch(
         let at_index = |failure| at_operation("operations", index, failure);
         let result = match &operation.operation {
             Some(Operation::Put(put)) => {
-                let response = commands::put(put, tx).map_err(at_index)?;
+                let response = single_key::put(put, tx).map_err(at_index)?;
                 if !response.applied {
                     return Err(condition_failed(index, response.version));
                 }
                 write_result::Result::Put(response)
             }
             Some(Operation::Delete(delete)) => {
-                let (response, held) = commands::delete(delete, tx).map_err(at_index)?;
+                let (response, held) = single_key::delete(delete, tx).map_err(at_index)?;
                 if !held {
                     return Err(condition_failed(index, response.version));
                 }
                 write_result::Result::Delete(response)
             }
             Some(Operation::Increment(increment)) => {
-                write_result::Result::Increment(commands::increment(increment, tx).map_err(at_index)?)
+                write_result::Result::Increment(single_key::increment(increment, tx).map_err(at_index)?)
             }
             Some(Operation::Sql(statements)) => write_result::Result::Sql(sql(statements, tx).map_err(at_index)?),
             None => return Err(at_index(Failure::invalid_field("operation", "none is set"))),

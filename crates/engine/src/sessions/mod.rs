@@ -56,6 +56,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use crate::Transaction;
+use crate::state::transaction::Admitted;
 use crate::sweep::{Budget, first_keys};
 
 pub use self::layout::is_reply_key;
@@ -75,15 +76,6 @@ pub enum Admission {
     New,
     /// The command was evaluated before, with this reply: do not evaluate it again.
     Repeat(Box<Reply>),
-}
-
-/// A new request, between [`admit`] and [`remember`].
-pub(crate) struct Admitted {
-    client_id: Bytes,
-    sequence: u64,
-    fingerprint: [u8; 32],
-    /// The client's stored session; `None` for its first request.
-    session: Option<StoredSession>,
 }
 
 /// Returns the command's request id, if it has one.

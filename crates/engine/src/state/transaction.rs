@@ -3,15 +3,14 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{Effect, Table};
+use cirrus_proto::internal::v1::{Effect, StoredSession, Table};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason, routing};
 
-use crate::bounds::{check_key, check_value};
-use crate::encoding::{decode_header, decode_value, encode_value, expiry_key};
-use crate::sessions::Admitted;
-use crate::view::WithErased;
-use crate::write_set::WriteSet;
+use crate::state::bounds::{check_key, check_value};
+use crate::state::encoding::{decode_header, decode_value, encode_value, expiry_key};
+use crate::state::view::WithErased;
+use crate::state::write_set::WriteSet;
 use crate::{ExpiryCheck, ShardHead, View, Visit};
 
 /// A value with its metadata.
@@ -53,6 +52,15 @@ pub struct Transaction<'v> {
     read_only: bool,
     /// The request that [`crate::sessions::admit`] found to be new, for [`crate::sessions::remember`].
     admitted: Option<Admitted>,
+}
+
+/// A new request, between the admission of its id and the storing of its reply.
+pub(crate) struct Admitted {
+    pub(crate) client_id: Bytes,
+    pub(crate) sequence: u64,
+    pub(crate) fingerprint: [u8; 32],
+    /// The client's stored session; `None` for its first request.
+    pub(crate) session: Option<StoredSession>,
 }
 
 /// A point to return to. Rolling back to it invalidates later savepoints.

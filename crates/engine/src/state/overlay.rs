@@ -16,9 +16,9 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Effect, Table};
 
-use crate::merge::scan_merged;
-use crate::tables::{PerTable, is_empty_range, range};
-use crate::view::WithErased;
+use crate::state::merge::scan_merged;
+use crate::state::per_table::{PerTable, is_empty_range, range};
+use crate::state::view::WithErased;
 use crate::{View, ViewError, Visit, effect};
 
 /// The newest in-flight change to each key. Commands read the state through [`Overlay::over`], which includes these changes.

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Effect, Table};
 
-use crate::merge::scan_merged;
-use crate::tables::{PerTable, is_empty_range, range};
+use crate::state::merge::scan_merged;
+use crate::state::per_table::{PerTable, is_empty_range, range};
 use crate::{View, ViewError, Visit, effect};
 
 /// Maximum number of writes that are searched one by one. For so few writes, a map would cost more than it saves.

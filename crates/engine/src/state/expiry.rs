@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use crate::encoding::is_expired;
+use crate::state::encoding::is_expired;
 
 /// Decides whether values have expired, as of the time of a command or a read. Remembers the latest expiry that has passed.
 ///

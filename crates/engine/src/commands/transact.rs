@@ -11,8 +11,9 @@ use cirrus_proto::v1::transact_result::Result as OneResult;
 use cirrus_proto::v1::{Compare, TransactOperation, TransactRequest, TransactResponse, TransactResult};
 use cirrus_proto::{Failure, Reason};
 
-use crate::batch::at_operation;
-use crate::{Transaction, commands};
+use super::single_key;
+use crate::Transaction;
+use crate::commands::batch::at_operation;
 
 /// Runs a transaction. If an operation fails, the later ones do not run, and the caller must roll back the writes.
 pub(crate) fn transact(request: &TransactRequest, tx: &mut Transaction<'_>) -> Result<TransactResponse, Failure> {
@@ -53,7 +54,7 @@ fn compare_holds(compare: &Compare, tx: &Transaction<'_>) -> Result<bool, Failur
 fn run(operation: &TransactOperation, tx: &mut Transaction<'_>, read_bytes: &mut usize) -> Result<OneResult, Failure> {
     Ok(match &operation.operation {
         Some(Operation::Get(get)) => {
-            let response = commands::get_response(tx.get(&get.key)?);
+            let response = single_key::get_response(tx.get(&get.key)?);
             // Limit the total size, since a request of a few bytes could otherwise read gigabytes.
             *read_bytes += response.value.len();
             let limit = tx.limits().call_reply_bytes;
@@ -62,9 +63,9 @@ fn run(operation: &TransactOperation, tx: &mut Transaction<'_>, read_bytes: &mut
             }
             OneResult::Get(response)
         }
-        Some(Operation::Put(put)) => OneResult::Put(commands::put(put, tx)?),
-        Some(Operation::Delete(delete)) => OneResult::Delete(commands::delete(delete, tx)?.0),
-        Some(Operation::Increment(increment)) => OneResult::Increment(commands::increment(increment, tx)?),
+        Some(Operation::Put(put)) => OneResult::Put(single_key::put(put, tx)?),
+        Some(Operation::Delete(delete)) => OneResult::Delete(single_key::delete(delete, tx)?.0),
+        Some(Operation::Increment(increment)) => OneResult::Increment(single_key::increment(increment, tx)?),
         None => return Err(Failure::invalid_field("operation", "none is set")),
     })
 }

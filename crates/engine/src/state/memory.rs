@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Effect, Table};
 
-use crate::tables::{PerTable, is_empty_range, range};
+use crate::state::per_table::{PerTable, is_empty_range, range};
 use crate::{View, ViewError, Visit, effect};
 
 /// A [`View`] that reads maps in memory. Effects are applied to the maps as on a replica.

@@ -1,0 +1,15 @@
+//! A shard's state, and the transaction through which a command reads and changes it.
+
+pub(crate) mod bounds;
+pub mod effect;
+pub(crate) mod encoding;
+pub(crate) mod expiry;
+pub(crate) mod head;
+pub(crate) mod memory;
+mod merge;
+pub(crate) mod overlay;
+mod per_table;
+pub mod revisions;
+pub(crate) mod transaction;
+pub(crate) mod view;
+mod write_set;
