@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::v1::Cause;
-use cirrus_proto::{CATALOG_SHARD, Failure};
 
 use crate::membership::registrar::{Registrar, greeted};
 use crate::placement::layout_editor::LayoutEditor;
@@ -28,27 +27,17 @@ impl ForwardedCommands {
     /// # Errors
     /// INVALID_FIELD; NODE_CONFLICT for a registration that is not true.
     pub async fn check_forwarded(&self, shard_id: u32, command: &Command) -> Result<(), Failure> {
-        let is_catalogs = match &command.kind {
-            Some(Kind::RegisterNode(request)) => {
-                self.registrar.check_registration(&greeted(request.node.clone())?).await?;
-                true
-            }
-            Some(Kind::ChangeLayout(change)) => self.editor.check_forwarded_change(change).map(|()| true)?,
-            Some(Kind::RequireCatalog(_) | Kind::Load(_)) => return Ok(()),
-            Some(
-                Kind::CreateCluster(_)
-                | Kind::SweepExpired(_)
-                | Kind::SplitShard(_)
-                | Kind::SweepLeftovers(_)
-                | Kind::SweepPages(_)
-                | Kind::NoteArchive(_),
-            ) => {
-                return Err(Failure::invalid_field("command", "is proposed by a shard's own leader only"));
-            }
-            Some(Kind::ReplaceRecord(_) | Kind::ChangeBackups(_)) => true,
-            _ => cirrus_engine::cause(command) == Cause::Definition,
-        };
-        match is_catalogs == (shard_id == CATALOG_SHARD) {
+        let properties = cirrus_engine::describe(command).properties();
+        if properties.is_leaders_own {
+            return Err(Failure::invalid_field("command", "is proposed by a shard's own leader only"));
+        }
+        if let Some(Kind::RegisterNode(request)) = &command.kind {
+            self.registrar.check_registration(&greeted(request.node.clone())?).await?;
+        }
+        if let Some(Kind::ChangeLayout(change)) = &command.kind {
+            self.editor.check_forwarded_change(change)?;
+        }
+        match properties.shards.include(shard_id) {
             true => Ok(()),
             false => Err(Failure::invalid_field("shard_id", format!("shard {shard_id} takes no such command"))),
         }

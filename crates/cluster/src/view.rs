@@ -363,14 +363,9 @@ impl ClusterView {
                 "the cluster does not expect this restore; another one may have replaced it",
             )),
             _ if token == 0 => Ok(()),
-            Some(
-                Kind::Load(_)
-                | Kind::RegisterNode(_)
-                | Kind::ChangeLayout(_)
-                | Kind::ChangeBackups(_)
-                | Kind::ReplaceRecord(_)
-                | Kind::RequireCatalog(_),
-            ) => Ok(()),
+            _ if command.is_some_and(|command| cirrus_engine::describe(command).properties().runs_during_restore) => {
+                Ok(())
+            }
             _ => Err(Failure::new(Reason::NotReady, "the cluster is being restored").retry_after(CLOSED_RETRY_DELAY)),
         }
     }

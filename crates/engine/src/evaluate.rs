@@ -27,6 +27,7 @@ fn no_sql(_: &SqlExecuteRequest, _: &mut Transaction<'_>) -> Result<SqlExecuteRe
     Err(Failure::internal("SQL is not the engine's to evaluate"))
 }
 
+#[deny(clippy::wildcard_enum_match_arm)]
 fn run(command: &Command, tx: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
     Ok(match &command.kind {
         Some(Kind::Put(request)) => reply::Kind::Put(single_key::put(request, tx)?),

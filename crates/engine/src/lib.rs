@@ -25,6 +25,8 @@
 //! - The effects from [`Transaction::finish`] do not store the head, which is the shard's clock and counters. The proposer adds
 //!   [`ShardHead::effect`] once to each proposal.
 //!
+//! What the rest of a node must know about a command or a query is written down once: see [`describe`] and [`describe_query`].
+//!
 //! Read in this order: [`View`], [`Overlay`], [`Transaction`], [`evaluate`], [`sessions`], and then the reads that do not go through the
 //! executor, [`get`] and [`shard_scan`].
 //!
@@ -35,6 +37,7 @@ mod commands;
 pub mod erasures;
 mod evaluate;
 mod number;
+mod queries;
 mod reads;
 pub mod restoring;
 pub mod schedules;
@@ -45,10 +48,14 @@ mod sweep;
 mod validate;
 
 pub use commands::batch::{RunSql, evaluate_batch, has_sql};
-pub use commands::record::{cause, record_of};
-pub use commands::scope::{databases, keys, routing_key, slots_of_command, slots_of_query};
+pub use commands::description::{Cost, Description, Properties, Require, Right, Shards, Space};
+pub use commands::record::record_of;
+pub use commands::scope::Scope;
+pub use commands::sql::{named_database, statements};
+pub use commands::{databases, describe, keys, slots_of_command};
 pub use evaluate::evaluate;
 pub use number::parse_integer;
+pub use queries::{QueryDescription, Source, describe_query, slots_of_query};
 pub use reads::{get, shard_scan};
 pub use state::bounds::check_key;
 pub use state::expiry::ExpiryCheck;
@@ -58,4 +65,4 @@ pub use state::overlay::{Overlaid, Overlay};
 pub use state::transaction::{Savepoint, Transaction, Value};
 pub use state::view::{View, ViewError, Visit};
 pub use state::{effect, revisions};
-pub use validate::{named_database, statements, validate};
+pub use validate::validate;

@@ -5,7 +5,7 @@
 mod shard;
 
 use bytes::Bytes;
-use cirrus_engine::{databases, keys, routing_key, validate};
+use cirrus_engine::{databases, describe, keys, validate};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, RunSchedule, SweepExpired};
@@ -295,7 +295,7 @@ fn a_commands_keys_are_all_that_it_names() {
     for (kind, expected) in cases {
         let command = command(kind);
         assert_eq!(keys(&command).map(|key| std::str::from_utf8(key).unwrap()).collect::<Vec<_>>(), expected);
-        assert_eq!(routing_key(&command), expected.first().map(|key| key.as_bytes()));
+        assert_eq!(describe(&command).scope().user(), expected.first().unwrap_or(&"").as_bytes());
     }
-    assert_eq!(routing_key(&command(Kind::Put(put("{user}.name", "")))), Some(&b"user"[..]));
+    assert_eq!(describe(&command(Kind::Put(put("{user}.name", "")))).scope().user(), b"user");
 }

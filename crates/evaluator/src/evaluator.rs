@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use cirrus_engine::sessions::{self, Admission};
-use cirrus_engine::{Transaction, erasures, evaluate, has_sql, split};
+use cirrus_engine::{Cost, Transaction, describe, erasures, evaluate, has_sql, split};
 use cirrus_procedures::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
@@ -48,68 +48,16 @@ impl ShardEvaluator {
         self.calls.control()
     }
 
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn run(
         &mut self,
         command: &Command,
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
     ) -> Result<Evaluated, Stopped> {
-        match (&command.kind, self.shard_id) {
-            (Some(Kind::RequireCatalog(request)), _) => {
-                self.catalog.check_applied(request.catalog_index)?;
-                if request.replaces {
-                    transaction.require_nothing();
-                }
-                for (leaf, generation) in &request.erasures {
-                    erasures::note(transaction, *leaf, *generation)?;
-                }
-                transaction.require_catalog(request.catalog_index);
-                if request.security {
-                    transaction.require_security(request.catalog_index);
-                }
-                Ok(evaluated(reply::Kind::Done(pb::Done {})))
-            }
-            (Some(Kind::Load(request)), shard_id) if request.slots.is_none() == (shard_id == CATALOG_SHARD) => {
-                Ok(evaluated(restores::load(request, transaction)?))
-            }
-            (Some(kind), CATALOG_SHARD) => self.change_catalog(kind, command, transaction),
-            (Some(kind), _) => self.run_on_data(kind, command, transaction, thread),
-            (None, _) => Ok(Evaluated { reply: evaluate(command, transaction)?, procedure: None }),
-        }
-    }
-
-    fn change_catalog(
-        &self,
-        kind: &Kind,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-    ) -> Result<Evaluated, Stopped> {
-        Ok(evaluated(match kind {
-            Kind::CreateCluster(request) => catalog::create_cluster(request, transaction)?,
-            Kind::RegisterNode(request) => catalog::register_node(request, transaction)?,
-            Kind::ChangeLayout(request) => catalog::change_layout(request, transaction)?,
-            Kind::ChangeBackups(request) => catalog::change_backups(request, transaction)?,
-            Kind::ReplaceRecord(request) => catalog::replace_record(request, transaction)?,
-            Kind::UploadLibrary(request) => library_changes::upload(request, transaction)?,
-            Kind::DeleteLibrary(request) => library_changes::delete(request, transaction)?,
-            Kind::ActivateLibrary(request) => library_changes::activate(request, transaction)?,
-            Kind::RollbackLibrary(request) => library_changes::rollback(request, transaction)?,
-            Kind::SetLibraryLimits(request) => library_changes::set_limits(request, transaction)?,
-            Kind::ScheduleProcedure(request) => schedules::create(request, transaction)?,
-            Kind::DeleteSchedule(request) => schedules::delete(request, transaction)?,
-            Kind::SqlPutSchema(request) => schemas::put(request, transaction, self.sql.limits())?,
-            Kind::SqlPutSphivedbSettings(request) => schemas::put_sphivedb_settings(request, transaction)?,
-            _ => return Ok(Evaluated { reply: evaluate(command, transaction)?, procedure: None }),
-        }))
-    }
-
-    fn run_on_data(
-        &mut self,
-        kind: &Kind,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<Evaluated, Stopped> {
+        let Some(kind) = command.kind.as_ref() else {
+            return Err(Failure::invalid_field("kind", "no command is set").into());
+        };
         Ok(evaluated(match kind {
             Kind::Call(request) => {
                 let (response, version) = self.calls.call(request, transaction, thread, &mut self.sql)?;
@@ -128,8 +76,50 @@ impl ShardEvaluator {
             Kind::SqlRemove(command) => self.sql.remove(command, transaction)?,
             Kind::SqlImport(command) => self.sql.import(command, transaction)?,
             Kind::SqlUpgrade(command) => self.sql.upgrade(command, transaction)?,
-            _ => return Ok(Evaluated { reply: evaluate(command, transaction)?, procedure: None }),
+            Kind::Put(_)
+            | Kind::Delete(_)
+            | Kind::Increment(_)
+            | Kind::Batch(_)
+            | Kind::Transact(_)
+            | Kind::SweepExpired(_)
+            | Kind::SplitShard(_)
+            | Kind::NoteArchive(_) => return Ok(Evaluated { reply: evaluate(command, transaction)?, procedure: None }),
+            Kind::RequireCatalog(request) => self.require_catalog(request, transaction)?,
+            Kind::Load(request) => restores::load(request, transaction)?,
+            Kind::CreateCluster(request) => catalog::create_cluster(request, transaction)?,
+            Kind::RegisterNode(request) => catalog::register_node(request, transaction)?,
+            Kind::ChangeLayout(request) => catalog::change_layout(request, transaction)?,
+            Kind::ChangeBackups(request) => catalog::change_backups(request, transaction)?,
+            Kind::ReplaceRecord(request) => catalog::replace_record(request, transaction)?,
+            Kind::UploadLibrary(request) => library_changes::upload(request, transaction)?,
+            Kind::DeleteLibrary(request) => library_changes::delete(request, transaction)?,
+            Kind::ActivateLibrary(request) => library_changes::activate(request, transaction)?,
+            Kind::RollbackLibrary(request) => library_changes::rollback(request, transaction)?,
+            Kind::SetLibraryLimits(request) => library_changes::set_limits(request, transaction)?,
+            Kind::ScheduleProcedure(request) => schedules::create(request, transaction)?,
+            Kind::DeleteSchedule(request) => schedules::delete(request, transaction)?,
+            Kind::SqlPutSchema(request) => schemas::put(request, transaction, self.sql.limits())?,
+            Kind::SqlPutSphivedbSettings(request) => schemas::put_sphivedb_settings(request, transaction)?,
         }))
+    }
+
+    fn require_catalog(
+        &self,
+        request: &pb::RequireCatalog,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<reply::Kind, Failure> {
+        self.catalog.check_applied(request.catalog_index)?;
+        if request.replaces {
+            transaction.require_nothing();
+        }
+        for (leaf, generation) in &request.erasures {
+            erasures::note(transaction, *leaf, *generation)?;
+        }
+        transaction.require_catalog(request.catalog_index);
+        if request.security {
+            transaction.require_security(request.catalog_index);
+        }
+        Ok(reply::Kind::Done(pb::Done {}))
     }
 
     fn admit_and_run(
@@ -176,7 +166,7 @@ impl ShardEvaluator {
         thread: ThreadKind,
     ) -> Result<Evaluated, Stopped> {
         match &command.kind {
-            Some(Kind::Call(request)) if request.dry_run && self.shard_id != CATALOG_SHARD => {
+            Some(Kind::Call(request)) if request.dry_run => {
                 Ok(evaluated(reply::Kind::Call(self.calls.dry_run(request, transaction, thread, &mut self.sql)?)))
             }
             _ => self.admit_and_run(command, transaction, thread),
@@ -191,13 +181,15 @@ impl Evaluator for ShardEvaluator {
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
     ) -> Result<Evaluated, Stopped> {
+        let description = describe(command);
+        if !description.properties().shards.include(self.shard_id) {
+            return Err(Failure::internal(format!("shard {} does not evaluate this command", self.shard_id)).into());
+        }
         // After a restore, a request with an id gets here even if its keys are in different shards, since it may be a retry. A shard that
         // has been split has checked that already.
-        let may_have_several_keys = matches!(command.kind, Some(Kind::Batch(_) | Kind::Transact(_) | Kind::Call(_)));
-        if may_have_several_keys
-            && self.shard_id != CATALOG_SHARD
+        if description.scope().may_have_several()
             && transaction.head().own_slots.is_none()
-            && sessions::request_id(command).is_some()
+            && description.request_id().is_some()
         {
             split::check_together(command, self.catalog.slots_of(self.shard_id, transaction.head())?, transaction)?;
         }
@@ -214,25 +206,10 @@ impl Evaluator for ShardEvaluator {
     }
 
     fn may_run_long(&self, command: &Command) -> bool {
-        match &command.kind {
-            Some(Kind::Call(request)) => !self.calls.is_quick(request),
-            Some(Kind::Batch(request)) => has_sql(request),
-            Some(
-                Kind::RunSchedule(_)
-                | Kind::SqlExecute(_)
-                | Kind::SqlRemove(_)
-                | Kind::SqlImport(_)
-                | Kind::SqlUpgrade(_)
-                | Kind::SqlPutSchema(_)
-                | Kind::SweepLeftovers(_)
-                | Kind::SweepPages(_)
-                | Kind::Load(_)
-                | Kind::RestoreUser(_)
-                | Kind::RemoveErased(_)
-                | Kind::ReplaceRecord(_)
-                | Kind::UploadLibrary(_),
-            ) => true,
-            _ => false,
+        match describe(command).properties().cost {
+            Cost::Small | Cost::Values(_) => false,
+            Cost::Procedure => !matches!(&command.kind, Some(Kind::Call(request)) if self.calls.is_quick(request)),
+            Cost::Sql | Cost::Long => true,
         }
     }
 }

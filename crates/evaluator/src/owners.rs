@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use cirrus_proto::internal::v1::{Command, Query, Table, query};
+use cirrus_proto::internal::v1::Table;
 use cirrus_proto::routing::routing_key;
 
 /// Returns the owner of a value, of a database's entry and, if `with_pages` is set, of a page.
@@ -16,22 +16,4 @@ pub fn owner_of(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'_, [u
         }
         _ => None,
     }
-}
-
-/// Returns the user of a command's first key or database; empty if it has neither.
-pub(crate) fn user_of_command(command: &Command) -> &[u8] {
-    let of_database = || cirrus_engine::databases(command).next().map(|database| &database.user[..]);
-    cirrus_engine::routing_key(command).or_else(of_database).unwrap_or_default()
-}
-
-/// Returns the user of a query; empty if it concerns many.
-pub(crate) fn user_of_query(query: &Query) -> &[u8] {
-    let database = match &query.kind {
-        Some(query::Kind::Get(request)) => return routing_key(&request.key),
-        Some(query::Kind::Call(request)) => return routing_key(&request.key),
-        Some(query::Kind::SqlQuery(request)) => &request.database,
-        Some(query::Kind::SqlDescribe(request)) => &request.database,
-        _ => &None,
-    };
-    database.as_ref().map_or(&[], |database| &database.user)
 }

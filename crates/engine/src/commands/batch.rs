@@ -1,11 +1,94 @@
-//! Evaluates batches. A batch contains several writes: either all of them take effect, or none does.
+//! Describes and evaluates batches. A batch contains several writes: either all of them take effect, or none does.
 
 use cirrus_proto::Failure;
+use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::write_operation::Operation;
-use cirrus_proto::v1::{BatchRequest, BatchResponse, SqlExecuteRequest, SqlExecuteResponse, WriteResult, write_result};
+use cirrus_proto::v1::{
+    BatchRequest, BatchResponse, Cause, PutRequest, RequestId, SqlExecuteRequest, SqlExecuteResponse, WriteResult,
+    write_result,
+};
 
-use super::single_key;
+use super::description::{Cost, Description, Properties, Require, Shards, Space, has_request_id};
+use super::scope::Scope;
+use super::{single_key, sql};
 use crate::Transaction;
+use crate::state::bounds::check_write_set;
+
+impl Description for BatchRequest {
+    has_request_id!(Batch);
+
+    fn properties(&self) -> Properties {
+        let cost = if has_sql(self) { Cost::Sql } else { Cost::Values(self.operations.len()) };
+        let only_deletes = self.operations.iter().all(|one| matches!(one.operation, Some(Operation::Delete(_))));
+        Properties::new(Cause::Batch, Shards::Data, cost, if only_deletes { Space::NotNeeded } else { Space::Needed })
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Writes(&self.operations)
+    }
+
+    fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+        if self.operations.is_empty() {
+            return Err(Failure::invalid_field("operations", "a batch needs at least one"));
+        }
+        check_count(self.operations.len(), limits)?;
+        let mut write_bytes = 0;
+        for (index, operation) in self.operations.iter().enumerate() {
+            write_bytes += check_operation(operation.operation.as_ref(), limits)
+                .map_err(|failure| at_operation("operations", index, failure))?;
+        }
+        check_write_set(write_bytes, limits)
+    }
+
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        self.operations.iter().flat_map(|one| &one.operation).try_for_each(|operation| match operation {
+            Operation::Put(put) => put.rights(require),
+            Operation::Delete(delete) => delete.rights(require),
+            Operation::Increment(increment) => increment.rights(require),
+            Operation::Sql(request) => sql::require_both(request.database.as_ref(), require),
+        })
+    }
+}
+
+/// Checks an operation, and returns the minimum number of bytes that it writes.
+fn check_operation(operation: Option<&Operation>, limits: &Limits) -> Result<usize, Failure> {
+    match operation {
+        Some(Operation::Put(put)) => check_nested(put, limits).map(|()| bytes_at_least(put)),
+        Some(Operation::Delete(delete)) => check_nested(delete, limits).map(|()| 0),
+        Some(Operation::Increment(increment)) => check_nested(increment, limits).map(|()| increment.key.len()),
+        // The size of its writes is checked when the statements run.
+        Some(Operation::Sql(request)) => {
+            no_request_id(request.request_id.as_ref())?;
+            sql::check_execute(request, limits).map(|()| 0)
+        }
+        None => Err(Failure::invalid_field("operation", "none is set")),
+    }
+}
+
+/// Checks a command that is one operation of another.
+pub(super) fn check_nested(operation: &impl Description, limits: &Limits) -> Result<(), Failure> {
+    no_request_id(operation.request_id())?;
+    operation.validate(limits)
+}
+
+/// Returns the minimum number of bytes that a put writes. A conditional one may write nothing.
+pub(super) fn bytes_at_least(put: &PutRequest) -> usize {
+    if put.condition.is_some() { 0 } else { put.key.len() + put.value.len() }
+}
+
+fn no_request_id(id: Option<&RequestId>) -> Result<(), Failure> {
+    match id {
+        None => Ok(()),
+        Some(_) => Err(Failure::invalid_field("request_id", "belongs to the whole request, not to one operation")),
+    }
+}
+
+pub(super) fn check_count(count: usize, limits: &Limits) -> Result<(), Failure> {
+    if count > limits.operations {
+        return Err(Failure::too_many_operations(count, limits.operations));
+    }
+    Ok(())
+}
 
 /// A function that runs an SQL operation of a batch. The caller provides it, since the engine does not contain SQLite.
 pub type RunSql<'a> = dyn FnMut(&SqlExecuteRequest, &mut Transaction<'_>) -> Result<SqlExecuteResponse, Failure> + 'a;

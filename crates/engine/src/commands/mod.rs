@@ -1,7 +1,90 @@
-//! The commands.
+//! Describes each command, once.
+//!
+//! Whoever needs to know something about a command asks [`describe`]. A command without a [`Description`] does not compile.
+//!
+//! | file | commands |
+//! | --- | --- |
+//! | `single_key`, `batch`, `transact` | the key-value commands, together with the code that evaluates them |
+//! | `call` | procedure calls |
+//! | `sql` | changes to databases |
+//! | `definitions` | changes to libraries, schedules and schemas |
+//! | `internal` | what nodes send to each other and to themselves |
 
 pub(crate) mod batch;
+mod call;
+mod definitions;
+pub(crate) mod description;
+mod internal;
 pub(crate) mod record;
 pub(crate) mod scope;
 pub(crate) mod single_key;
+pub(crate) mod sql;
 pub(crate) mod transact;
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::Command;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::v1::{SlotRange, SqlDatabase};
+
+use self::description::Description;
+
+/// Returns a command's description.
+#[inline]
+#[deny(clippy::wildcard_enum_match_arm)]
+pub fn describe(command: &Command) -> &dyn Description {
+    match &command.kind {
+        Some(Kind::Put(command)) => command,
+        Some(Kind::Delete(command)) => command,
+        Some(Kind::Increment(command)) => command,
+        Some(Kind::Batch(command)) => command,
+        Some(Kind::Transact(command)) => command,
+        Some(Kind::Call(command)) => command,
+        Some(Kind::UploadLibrary(command)) => command,
+        Some(Kind::DeleteLibrary(command)) => command,
+        Some(Kind::RegisterNode(command)) => command,
+        Some(Kind::CreateCluster(command)) => command,
+        Some(Kind::RequireCatalog(command)) => command,
+        Some(Kind::SweepExpired(command)) => command,
+        Some(Kind::ActivateLibrary(command)) => command,
+        Some(Kind::RollbackLibrary(command)) => command,
+        Some(Kind::ScheduleProcedure(command)) => command,
+        Some(Kind::DeleteSchedule(command)) => command,
+        Some(Kind::RunSchedule(command)) => command,
+        Some(Kind::SetLibraryLimits(command)) => command,
+        Some(Kind::SqlExecute(command)) => command,
+        Some(Kind::SqlRemove(command)) => command,
+        Some(Kind::SqlImport(command)) => command,
+        Some(Kind::SqlPutSchema(command)) => command,
+        Some(Kind::SqlPutSphivedbSettings(command)) => command,
+        Some(Kind::SqlUpgrade(command)) => command,
+        Some(Kind::ChangeLayout(command)) => command,
+        Some(Kind::SplitShard(command)) => command,
+        Some(Kind::SweepLeftovers(_)) => &internal::SweepLeftovers,
+        Some(Kind::NoteArchive(command)) => command,
+        Some(Kind::Load(command)) => command,
+        Some(Kind::RestoreUser(command)) => command,
+        Some(Kind::SweepPages(_)) => &internal::SweepPages,
+        Some(Kind::ReplaceRecord(command)) => command,
+        Some(Kind::RemoveErased(command)) => command,
+        Some(Kind::ChangeBackups(command)) => command,
+        None => &internal::Missing,
+    }
+}
+
+/// Returns every key that the command names, in order. The router must check that they and all [`databases`] belong to one shard.
+#[inline]
+pub fn keys(command: &Command) -> impl Iterator<Item = &Bytes> {
+    describe(command).scope().keys()
+}
+
+/// Returns every database that the command names: one for an SQL command, any number for a batch.
+#[inline]
+pub fn databases(command: &Command) -> impl Iterator<Item = &SqlDatabase> {
+    describe(command).scope().databases()
+}
+
+/// Returns the slots that a shard must have to evaluate the command.
+#[inline]
+pub fn slots_of_command(command: &Command) -> impl Iterator<Item = SlotRange> {
+    describe(command).scope().slots()
+}

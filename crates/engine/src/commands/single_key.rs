@@ -1,13 +1,102 @@
-//! Evaluates the commands that use a single key.
+//! Describes and evaluates the commands that use a single key.
 
+use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::write_condition::Kind;
 use cirrus_proto::v1::{
-    DeleteRequest, DeleteResponse, GetResponse, IncrementRequest, IncrementResponse, PutRequest, PutResponse,
+    Cause, DeleteRequest, DeleteResponse, GetResponse, IncrementRequest, IncrementResponse, PutRequest, PutResponse,
     WriteCondition,
 };
 use cirrus_proto::{Failure, Reason};
 
+use super::description::{Cost, Description, Properties, Require, Right, Shards, Space, has_request_id};
+use super::scope::Scope;
+use crate::state::bounds::{check_key, check_value};
 use crate::{Transaction, Value, parse_integer};
+
+impl Description for PutRequest {
+    has_request_id!(Put);
+
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Put, Shards::Data, Cost::Small, Space::Needed)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Keys(&self.key, &[])
+    }
+
+    fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+        check_key(&self.key, limits)?;
+        check_value(&self.value, limits)?;
+        check_condition(self.condition.as_ref())
+    }
+
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        require_write(&self.key, self.condition.is_some(), require)
+    }
+}
+
+impl Description for DeleteRequest {
+    has_request_id!(Delete);
+
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Delete, Shards::Data, Cost::Small, Space::NotNeeded)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Keys(&self.key, &[])
+    }
+
+    fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+        check_key(&self.key, limits)?;
+        if let Some(Kind::IfAbsent(_)) = self.condition.as_ref().and_then(|condition| condition.kind) {
+            return Err(Failure::invalid_field("condition.if_absent", "a delete of an absent key does nothing"));
+        }
+        check_condition(self.condition.as_ref())
+    }
+
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        require_write(&self.key, self.condition.is_some(), require)
+    }
+}
+
+impl Description for IncrementRequest {
+    has_request_id!(Increment);
+
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Increment, Shards::Data, Cost::Small, Space::Needed)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Keys(&self.key, &[])
+    }
+
+    fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+        check_key(&self.key, limits)
+    }
+
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        require_write(&self.key, true, require)
+    }
+}
+
+fn require_write(key: &[u8], also_reads: bool, require: Require<'_>) -> Result<(), Failure> {
+    require(Right::WriteKey(key))?;
+    if also_reads { require(Right::ReadKey(key)) } else { Ok(()) }
+}
+
+/// Refuses a flag that is set to false, since it is ambiguous: it could mean the opposite condition or no condition. A wrong guess could
+/// silently write the wrong thing.
+fn check_condition(condition: Option<&WriteCondition>) -> Result<(), Failure> {
+    match condition.and_then(|condition| condition.kind) {
+        Some(Kind::IfAbsent(false)) => {
+            Err(Failure::invalid_field("condition.if_absent", "must be true where it is set"))
+        }
+        Some(Kind::IfPresent(false)) => {
+            Err(Failure::invalid_field("condition.if_present", "must be true where it is set"))
+        }
+        _ => Ok(()),
+    }
+}
 
 /// Whether a write's condition holds for a key whose value has this version (0: no value).
 fn holds(condition: Option<&WriteCondition>, version: u64) -> bool {

@@ -1,19 +1,91 @@
-//! Evaluates comparisons, and then one of two lists of operations, like etcd's Txn.
+//! Describes and evaluates transactions: comparisons, and then one of two lists of operations, like etcd's Txn.
 //!
 //! A put or delete may have a condition of its own. If the condition does not hold, the operation's result says so, but the other
 //! operations still take effect. Conditions for the whole transaction belong in `compare`.
 
 use std::cmp::Ordering;
 
+use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::compare::{Operator, Target};
 use cirrus_proto::v1::transact_operation::Operation;
 use cirrus_proto::v1::transact_result::Result as OneResult;
-use cirrus_proto::v1::{Compare, TransactOperation, TransactRequest, TransactResponse, TransactResult};
+use cirrus_proto::v1::{Cause, Compare, TransactOperation, TransactRequest, TransactResponse, TransactResult};
 use cirrus_proto::{Failure, Reason};
 
+use super::batch::{at_operation, bytes_at_least, check_count, check_nested};
+use super::description::{Cost, Description, Properties, Require, Right, Shards, Space, has_request_id};
+use super::scope::Scope;
 use super::single_key;
 use crate::Transaction;
-use crate::commands::batch::at_operation;
+use crate::state::bounds::{check_key, check_value, check_write_set};
+
+impl Description for TransactRequest {
+    has_request_id!(Transact);
+
+    fn properties(&self) -> Properties {
+        let values = self.compare.len() + self.success.len().max(self.failure.len());
+        Properties::new(Cause::Transact, Shards::Data, Cost::Values(values), Space::Needed)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Transact(self)
+    }
+
+    fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+        let count = self.compare.len() + self.success.len() + self.failure.len();
+        if count == 0 {
+            return Err(Failure::invalid_field("success", "a transaction needs at least one comparison or operation"));
+        }
+        check_count(count, limits)?;
+        for (index, one) in self.compare.iter().enumerate() {
+            check_compare(one, limits).map_err(|failure| at_operation("compare", index, failure))?;
+        }
+        for (list, operations) in [("success", &self.success), ("failure", &self.failure)] {
+            let mut write_bytes = 0;
+            for (index, operation) in operations.iter().enumerate() {
+                write_bytes +=
+                    check_operation(operation, limits).map_err(|failure| at_operation(list, index, failure))?;
+            }
+            check_write_set(write_bytes, limits)?;
+        }
+        Ok(())
+    }
+
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        self.compare.iter().try_for_each(|compare| require(Right::ReadKey(&compare.key)))?;
+        self.success.iter().chain(&self.failure).flat_map(|one| &one.operation).try_for_each(
+            |operation| match operation {
+                Operation::Get(get) => require(Right::ReadKey(&get.key)),
+                Operation::Put(put) => put.rights(require),
+                Operation::Delete(delete) => delete.rights(require),
+                Operation::Increment(increment) => increment.rights(require),
+            },
+        )
+    }
+}
+
+/// Checks an operation, and returns the minimum number of bytes that it writes.
+fn check_operation(operation: &TransactOperation, limits: &Limits) -> Result<usize, Failure> {
+    match &operation.operation {
+        Some(Operation::Get(get)) => check_key(&get.key, limits).map(|()| 0),
+        Some(Operation::Put(put)) => check_nested(put, limits).map(|()| bytes_at_least(put)),
+        Some(Operation::Delete(delete)) => check_nested(delete, limits).map(|()| 0),
+        Some(Operation::Increment(increment)) => check_nested(increment, limits).map(|()| increment.key.len()),
+        None => Err(Failure::invalid_field("operation", "none is set")),
+    }
+}
+
+fn check_compare(compare: &Compare, limits: &Limits) -> Result<(), Failure> {
+    check_key(&compare.key, limits)?;
+    if !matches!(Operator::try_from(compare.operator), Ok(operator) if operator != Operator::Unspecified) {
+        return Err(Failure::invalid_field("operator", format!("{} is no operator", compare.operator)));
+    }
+    match &compare.target {
+        Some(Target::Version(_)) => Ok(()),
+        Some(Target::Value(value)) => check_value(value, limits),
+        None => Err(Failure::invalid_field("target", "neither version nor value is set")),
+    }
+}
 
 /// Runs a transaction. If an operation fails, the later ones do not run, and the caller must roll back the writes.
 pub(crate) fn transact(request: &TransactRequest, tx: &mut Transaction<'_>) -> Result<TransactResponse, Failure> {

@@ -48,16 +48,15 @@ mod merge;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Reply, StoredReply, StoredSession, Table};
 use cirrus_proto::v1::RequestId;
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use crate::Transaction;
 use crate::state::transaction::Admitted;
 use crate::sweep::{Budget, first_keys};
+use crate::{Transaction, describe};
 
 pub use self::layout::is_reply_key;
 pub use self::merge::merge;
@@ -79,43 +78,9 @@ pub enum Admission {
 }
 
 /// Returns the command's request id, if it has one.
+#[inline]
 pub fn request_id(command: &Command) -> Option<&RequestId> {
-    match command.kind.as_ref()? {
-        Kind::Put(request) => request.request_id.as_ref(),
-        Kind::Delete(request) => request.request_id.as_ref(),
-        Kind::Increment(request) => request.request_id.as_ref(),
-        Kind::Batch(request) => request.request_id.as_ref(),
-        Kind::Transact(request) => request.request_id.as_ref(),
-        Kind::Call(request) => request.request_id.as_ref(),
-        Kind::UploadLibrary(request) => request.request_id.as_ref(),
-        Kind::DeleteLibrary(request) => request.request_id.as_ref(),
-        Kind::ActivateLibrary(request) => request.request_id.as_ref(),
-        Kind::RollbackLibrary(request) => request.request_id.as_ref(),
-        Kind::SqlExecute(command) => command.request.as_ref()?.request_id.as_ref(),
-        Kind::SqlRemove(command) => command.request.as_ref()?.request_id.as_ref(),
-        Kind::SqlImport(command) => command.request_id.as_ref(),
-        Kind::SqlPutSchema(request) => request.request_id.as_ref(),
-        Kind::SqlPutSphivedbSettings(request) => request.request_id.as_ref(),
-        Kind::ScheduleProcedure(request) => request.request_id.as_ref(),
-        Kind::DeleteSchedule(request) => request.request_id.as_ref(),
-        Kind::SetLibraryLimits(request) => request.request_id.as_ref(),
-        Kind::Load(request) => request.request_id.as_ref(),
-        Kind::RegisterNode(_)
-        | Kind::NoteArchive(_)
-        | Kind::RestoreUser(_)
-        | Kind::SweepPages(_)
-        | Kind::CreateCluster(_)
-        | Kind::ChangeLayout(_)
-        | Kind::ChangeBackups(_)
-        | Kind::ReplaceRecord(_)
-        | Kind::RemoveErased(_)
-        | Kind::RequireCatalog(_)
-        | Kind::SplitShard(_)
-        | Kind::SweepLeftovers(_)
-        | Kind::SweepExpired(_)
-        | Kind::RunSchedule(_)
-        | Kind::SqlUpgrade(_) => None,
-    }
+    describe(command).request_id()
 }
 
 /// Decides whether to evaluate a command. Writes nothing. A command without a request id is always new.
@@ -347,46 +312,7 @@ fn remove(tx: &mut Transaction<'_>, key: Bytes) {
 /// Returns the SHA-256 of the command without its request id. Equal commands have equal bytes, since prost encodes fields in the order of
 /// their numbers. Map fields would have no fixed order, but no command with an id has any.
 fn fingerprint(command: &Command) -> [u8; 32] {
-    let mut bare = Command { kind: command.kind.clone(), caller: None };
-    match &mut bare.kind {
-        Some(Kind::Put(request)) => request.request_id = None,
-        Some(Kind::Delete(request)) => request.request_id = None,
-        Some(Kind::Increment(request)) => request.request_id = None,
-        Some(Kind::Batch(request)) => request.request_id = None,
-        Some(Kind::Transact(request)) => request.request_id = None,
-        Some(Kind::Call(request)) => request.request_id = None,
-        Some(Kind::UploadLibrary(request)) => request.request_id = None,
-        Some(Kind::DeleteLibrary(request)) => request.request_id = None,
-        Some(Kind::ActivateLibrary(request)) => request.request_id = None,
-        Some(Kind::RollbackLibrary(request)) => request.request_id = None,
-        Some(Kind::SqlExecute(command)) => command.request.iter_mut().for_each(|request| request.request_id = None),
-        Some(Kind::SqlRemove(command)) => command.request.iter_mut().for_each(|request| request.request_id = None),
-        Some(Kind::SqlImport(command)) => command.request_id = None,
-        Some(Kind::SqlPutSchema(request)) => request.request_id = None,
-        Some(Kind::SqlPutSphivedbSettings(request)) => request.request_id = None,
-        Some(Kind::ScheduleProcedure(request)) => request.request_id = None,
-        Some(Kind::DeleteSchedule(request)) => request.request_id = None,
-        Some(Kind::SetLibraryLimits(request)) => request.request_id = None,
-        Some(Kind::Load(request)) => request.request_id = None,
-        Some(
-            Kind::RegisterNode(_)
-            | Kind::NoteArchive(_)
-            | Kind::RestoreUser(_)
-            | Kind::SweepPages(_)
-            | Kind::CreateCluster(_)
-            | Kind::ChangeLayout(_)
-            | Kind::ChangeBackups(_)
-            | Kind::ReplaceRecord(_)
-            | Kind::RemoveErased(_)
-            | Kind::RequireCatalog(_)
-            | Kind::SplitShard(_)
-            | Kind::SweepLeftovers(_)
-            | Kind::SweepExpired(_)
-            | Kind::RunSchedule(_)
-            | Kind::SqlUpgrade(_),
-        )
-        | None => {}
-    }
+    let bare = Command { kind: describe(command).without_request_id(), caller: None };
     Sha256::digest(bare.encode_to_vec()).into()
 }
 

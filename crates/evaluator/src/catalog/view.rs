@@ -3,9 +3,8 @@
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use cirrus_engine::ShardHead;
+use cirrus_engine::{ShardHead, describe};
 use cirrus_proto::internal::v1::Command;
-use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{Schedule, SlotRange};
@@ -80,11 +79,7 @@ impl CatalogHandle {
     /// # Errors
     /// NOT_READY after [`ENTRY_WAIT`], or at the deadline.
     pub(crate) async fn entry_applied(&self, command: &Command, deadline: Instant) -> Result<(), Failure> {
-        let index = match &command.kind {
-            Some(Kind::RequireCatalog(request)) => request.catalog_index,
-            Some(Kind::RunSchedule(request)) => request.catalog_index,
-            _ => return Ok(()),
-        };
+        let Some(index) = describe(command).properties().catalog_index else { return Ok(()) };
         self.applied(index, deadline).await
     }
 

@@ -4,15 +4,14 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use cirrus_access::needs;
-use cirrus_engine::{Transaction, has_sql, schedules, sessions};
+use cirrus_engine::{Cost, Transaction, describe, schedules, sessions};
 use cirrus_proto::Reason;
-use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Effect, SecurityRecord, Table};
 use cirrus_replication::{Evaluated, Stopped, ThreadKind};
 
 use super::ShardEvaluator;
 use crate::catalog::CATALOG_WAIT;
-use crate::owners::{owner_of, user_of_command};
+use crate::owners::owner_of;
 use crate::shares::Claim;
 
 impl ShardEvaluator {
@@ -48,9 +47,9 @@ impl ShardEvaluator {
 }
 
 fn runs_code(command: &Command) -> bool {
-    match &command.kind {
-        Some(Kind::Batch(batch)) => has_sql(batch),
-        kind => matches!(kind, Some(Kind::Call(_) | Kind::SqlExecute(_))),
+    match describe(command).properties().cost {
+        Cost::Procedure | Cost::Sql => true,
+        Cost::Small | Cost::Values(_) | Cost::Long => false,
     }
 }
 
@@ -58,7 +57,7 @@ fn runs_code(command: &Command) -> bool {
 pub(super) fn sealed_for<'a>(command: &'a Command, effect: &'a Effect) -> Option<Cow<'a, [u8]>> {
     let for_cluster = |is_sealed: bool| is_sealed.then_some(Cow::Borrowed(&b""[..]));
     match effect.table() {
-        Table::Sessions => sessions::is_reply_key(&effect.key).then(|| user_of_command(command).into()),
+        Table::Sessions => sessions::is_reply_key(&effect.key).then(|| describe(command).scope().user().into()),
         // If the progress vanished with a user, the schedule's ticks would run again.
         Table::Meta => for_cluster(schedules::name_of_progress(&effect.key).is_some()),
         Table::Catalog => for_cluster(effect.key == SecurityRecord::Secrets.key()),

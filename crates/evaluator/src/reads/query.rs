@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cirrus_access::{Action, Resource, needs};
-use cirrus_engine::{ExpiryCheck, View, get, shard_scan, slots_of_query};
+use cirrus_engine::{ExpiryCheck, Source, View, describe_query, get, shard_scan, slots_of_query};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::query::Kind;
 use cirrus_proto::internal::v1::{Query, QueryResult, ScheduleList, ScheduleProgressResult, query_result};
@@ -76,18 +76,20 @@ impl Reader {
         time: ReadTime,
         deadline: Instant,
     ) -> Result<Timed<Result<QueryResult, Failure>>, Failure> {
-        match &query.kind {
-            Some(Kind::Call(request)) if shard.id() != CATALOG_SHARD => {
+        match describe_query(query).source {
+            Source::Procedure(request) if shard.id() != CATALOG_SHARD => {
                 let Timed { answer, relies_on_clock } =
                     self.calls.run(shard, request.clone(), query.caller.clone(), time, deadline).await?;
                 let answer = answer.map(|response| QueryResult { kind: Some(query_result::Kind::Call(response)) });
                 Ok(Timed { answer, relies_on_clock })
             }
-            Some(Kind::SqlQuery(_) | Kind::SqlDescribe(_) | Kind::SqlList(_)) if shard.id() != CATALOG_SHARD => {
+            Source::Databases if shard.id() != CATALOG_SHARD => {
                 let kind = self.databases.run(shard, query, deadline).await?;
                 Ok(Timed { answer: Ok(QueryResult { kind: Some(kind) }), relies_on_clock: false })
             }
-            _ => self.read_state(shard, query, time, deadline).await,
+            Source::State | Source::Procedure(_) | Source::Databases => {
+                self.read_state(shard, query, time, deadline).await
+            }
         }
     }
 
@@ -189,7 +191,20 @@ fn read(
         Some(Kind::SqlGetSphivedbSettings(_)) if shard_id == CATALOG_SHARD => {
             query_result::Kind::SqlGetSphivedbSettings(schemas::sphivedb_settings(&Committed(view))?)
         }
-        _ => return Err(Failure::internal(format!("shard {} does not answer this query", shard_id))),
+        Some(
+            Kind::Call(_)
+            | Kind::SqlQuery(_)
+            | Kind::SqlDescribe(_)
+            | Kind::SqlList(_)
+            | Kind::ListLibraries(_)
+            | Kind::GetLibrary(_)
+            | Kind::ListLibraryVersions(_)
+            | Kind::ListSchedules(_)
+            | Kind::SqlGetSchema(_)
+            | Kind::SqlListSchemas(_)
+            | Kind::SqlGetSphivedbSettings(_),
+        )
+        | None => return Err(Failure::internal(format!("shard {} does not answer this query", shard_id))),
     };
     Ok(QueryResult { kind: Some(kind) })
 }

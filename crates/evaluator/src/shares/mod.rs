@@ -21,7 +21,6 @@ use tokio::time::Instant;
 
 use self::ledger::Ledger;
 pub use self::stored::StoredBytes;
-use crate::owners::{user_of_command, user_of_query};
 use crate::token_bucket::TokenBucket;
 
 /// About the processor time that all replicas together need for a written byte, and that a byte of an answer needs, in nanoseconds.
@@ -58,12 +57,12 @@ impl<'a> Claim<'a> {
 
     /// Returns a command's claim.
     pub fn of_command(command: &'a Command) -> Self {
-        Claim::of_caller(command.caller.as_ref(), user_of_command(command))
+        Claim::of_caller(command.caller.as_ref(), cirrus_engine::describe(command).scope().user())
     }
 
     /// Returns a query's claim.
     pub fn of_query(query: &'a Query) -> Self {
-        Claim::of_caller(query.caller.as_ref(), user_of_query(query))
+        Claim::of_caller(query.caller.as_ref(), cirrus_engine::describe_query(query).scope.user())
     }
 
     /// Returns the user for whom the request counts; empty if it concerns many.

@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use cirrus_engine::sessions::{self, Admission};
-use cirrus_engine::{ShardHead, Transaction};
+use cirrus_engine::{ShardHead, Space, Transaction, describe};
 use cirrus_proto::internal::v1::Command;
-use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::v1::write_operation::Operation;
 use cirrus_proto::{Failure, Reason};
 
 use super::Shard;
@@ -19,7 +17,7 @@ impl Shard {
     pub(super) fn check_space(&self, command: &Command) -> Result<(), Failure> {
         let peers = self.links().peers();
         let (space, own_id) = (peers.space(), peers.own().node_id);
-        if space.low_nodes(own_id).is_empty() || !stores_data(command) {
+        if space.low_nodes(own_id).is_empty() || describe(command).properties().space == Space::NotNeeded {
             return Ok(());
         }
         if !space.is_low() && !peers.is_majority_short_of_space(&self.report().voters) || self.has_reply(command) {
@@ -38,34 +36,5 @@ impl Shard {
         let Ok(head) = ShardHead::load(&view) else { return false };
         let admitted = sessions::admit(&mut Transaction::new(&view, head, &self.limits.get()), command);
         matches!(admitted, Ok(Admission::Repeat(_)))
-    }
-}
-
-/// Whether a command can make the shard's data grow.
-fn stores_data(command: &Command) -> bool {
-    match &command.kind {
-        Some(
-            Kind::Delete(_)
-            | Kind::DeleteLibrary(_)
-            | Kind::DeleteSchedule(_)
-            | Kind::SqlRemove(_)
-            | Kind::SweepExpired(_)
-            | Kind::SweepLeftovers(_)
-            | Kind::SweepPages(_)
-            | Kind::NoteArchive(_)
-            | Kind::SplitShard(_)
-            | Kind::RequireCatalog(_)
-            | Kind::ChangeLayout(_)
-            | Kind::ChangeBackups(_)
-            | Kind::ReplaceRecord(_)
-            | Kind::RemoveErased(_)
-            | Kind::RegisterNode(_),
-        ) => false,
-        Some(Kind::Load(load)) => !load.clear,
-        Some(Kind::Batch(batch)) => {
-            let deletes = |operation: &Option<Operation>| matches!(operation, Some(Operation::Delete(_)));
-            !batch.operations.iter().all(|operation| deletes(&operation.operation))
-        }
-        _ => true,
     }
 }

@@ -1,0 +1,90 @@
+//! Describes procedure calls. `cirrus-evaluator` runs them.
+
+use bytes::Bytes;
+use cirrus_proto::Failure;
+use cirrus_proto::limits::Limits;
+use cirrus_proto::v1::{CallRequest, Cause, ReadConsistency};
+use cirrus_proto::value::VALUE_DEPTH_MAX;
+use prost::Message;
+
+use super::batch::at_operation;
+use super::description::{Cost, Description, Properties, Require, Right, Shards, Space, has_request_id};
+use super::scope::Scope;
+use crate::state::bounds::check_key;
+
+/// Maximum number of keys and arguments of a call, not counting its first key.
+const ARGUMENTS_MAX: usize = 1000;
+
+impl Description for CallRequest {
+    has_request_id!(Call);
+
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Call, Shards::Data, Cost::Procedure, Space::Needed)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Keys(&self.key, &self.more_keys)
+    }
+
+    fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+        check_key(&self.key, limits)?;
+        check_procedure(&self.procedure)?;
+        for (index, key) in self.more_keys.iter().enumerate() {
+            check_key(key, limits).map_err(|failure| at_operation("more_keys", index, failure))?;
+        }
+        if ReadConsistency::try_from(self.consistency).is_err() {
+            let problem = format!("{} is not a ReadConsistency", self.consistency);
+            return Err(Failure::invalid_field("consistency", problem));
+        }
+        check_arguments(self, limits)
+    }
+
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        require(Right::Call { request: self, read_only: false })
+    }
+}
+
+fn check_arguments(request: &CallRequest, limits: &Limits) -> Result<(), Failure> {
+    if !request.args.is_empty() && !request.values.is_empty() {
+        return Err(Failure::invalid_field("values", "arguments are given as `args` or as `values`, not as both"));
+    }
+    let count = request.more_keys.len() + request.args.len() + request.values.len();
+    if count > ARGUMENTS_MAX {
+        let problem = format!("{count} keys and arguments behind the first key, above the limit of {ARGUMENTS_MAX}");
+        return Err(Failure::invalid_field("args", problem).with("actual", count).with("limit", ARGUMENTS_MAX));
+    }
+    for (index, value) in request.values.iter().enumerate() {
+        let field = format!("values[{index}]");
+        match value.depth() {
+            None => return Err(Failure::invalid_field(&field, "has a value without a kind in it")),
+            Some(depth) if depth > VALUE_DEPTH_MAX => {
+                let problem = format!("is nested {depth} deep, above the limit of {VALUE_DEPTH_MAX}");
+                return Err(Failure::invalid_field(&field, problem)
+                    .with("actual", depth)
+                    .with("limit", VALUE_DEPTH_MAX));
+            }
+            Some(_) => {}
+        }
+    }
+    let (field, bytes) = match request.values.is_empty() {
+        true => ("args", request.args.iter().map(Bytes::len).sum::<usize>()),
+        false => ("values", request.values.iter().map(Message::encoded_len).sum()),
+    };
+    let limit = limits.write_set_bytes;
+    if bytes > limit {
+        return Err(Failure::invalid_field(field, format!("{bytes} bytes in all, above the limit of {limit}"))
+            .with("actual", bytes)
+            .with("limit", limit));
+    }
+    Ok(())
+}
+
+fn check_procedure(procedure: &str) -> Result<(), Failure> {
+    let parts = procedure.split_once('.');
+    match parts.is_some_and(|(library, function)| !library.is_empty() && !function.is_empty()) {
+        true => Ok(()),
+        false => {
+            Err(Failure::invalid_field("procedure", "must be \"library.function\" or \"library@version.function\""))
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Describes the commands that change libraries, schedules and schemas in the catalog. `cirrus-evaluator` runs them.
+//!
+//! The node that receives such a request checks the caller's rights, and then sends the command as its own.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use cirrus_proto::limits::Limits;
+use cirrus_proto::name::is_name;
+use cirrus_proto::v1::{
+    ActivateLibraryRequest, Cause, DeleteLibraryRequest, DeleteScheduleRequest, LibraryPin, MissedTicks,
+    RollbackLibraryRequest, ScheduleProcedureRequest, SetLibraryLimitsRequest, SqlPutSchemaRequest,
+    SqlPutSphivedbSettingsRequest, UploadLibraryRequest,
+};
+use cirrus_proto::{Failure, Reason};
+use prost::Message;
+
+use super::batch::at_operation;
+use super::description::{Cost, Description, INTERNAL, Properties, Require, Shards, Space, has_request_id};
+use super::scope::Scope;
+use crate::schedules;
+
+/// Maximum length in bytes of an author's name, for example in `uploaded_by`.
+const AUTHOR_BYTES_MAX: usize = 128;
+
+/// Maximum number of library versions that an upload may pin. A library cannot require more libraries than this anyway.
+const PINS_MAX: usize = 16;
+
+/// Maximum number of concurrent calls to which a library can be limited. A node has at most this many shards, and each evaluates one call
+/// at a time.
+const CONCURRENCY_MAX: u32 = 1024;
+
+/// Maximum CPU share to which a library can be limited, in percent of one core. The value corresponds to a hundred cores.
+const CPU_PERCENT_MAX: u32 = 10_000;
+
+/// Minimum and maximum interval of a schedule, in milliseconds.
+const EVERY_MS: RangeInclusive<u64> = 100..=366 * 24 * 60 * 60 * 1000;
+/// Maximum length of the name of a schedule's procedure, in bytes. The limit is low, since the catalog may contain many schedules.
+const SCHEDULE_PROCEDURE_BYTES_MAX: usize = 256;
+/// Maximum number of keys and arguments of a schedule, not counting its first key, and their maximum total size in bytes.
+const SCHEDULE_ARGUMENTS_MAX: usize = 64;
+const SCHEDULE_ARGUMENT_BYTES_MAX: usize = 4096;
+
+/// Describes each command by its cost, its need for space, and the function that validates it.
+macro_rules! definitions {
+    ($($variant:ident($request:ty): $cost:expr, $space:expr, $validate:expr;)*) => {$(
+        impl Description for $request {
+            has_request_id!($variant);
+
+            fn properties(&self) -> Properties {
+                Properties::new(Cause::Definition, Shards::Catalog, $cost, $space)
+            }
+
+            fn scope(&self) -> Scope<'_> {
+                Scope::Shard
+            }
+
+            fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+                let validate: fn(&Self, &Limits) -> Result<(), Failure> = $validate;
+                validate(self, limits)
+            }
+
+            fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+                require(INTERNAL)
+            }
+        }
+    )*};
+}
+
+definitions! {
+    UploadLibrary(UploadLibraryRequest): Cost::Long, Space::Needed, upload;
+    DeleteLibrary(DeleteLibraryRequest): Cost::Small, Space::NotNeeded, |request, _| name(&request.name);
+    ActivateLibrary(ActivateLibraryRequest): Cost::Small, Space::Needed, |request, _| activate(request);
+    RollbackLibrary(RollbackLibraryRequest): Cost::Small, Space::Needed, |request, _| rollback(request);
+    SetLibraryLimits(SetLibraryLimitsRequest): Cost::Small, Space::Needed, |request, _| library_limits(request);
+    ScheduleProcedure(ScheduleProcedureRequest): Cost::Small, Space::Needed, schedule;
+    DeleteSchedule(DeleteScheduleRequest): Cost::Small, Space::NotNeeded, |request, _| name(&request.name);
+    SqlPutSchema(SqlPutSchemaRequest): Cost::Long, Space::Needed, schema;
+    SqlPutSphivedbSettings(SqlPutSphivedbSettingsRequest): Cost::Small, Space::Needed, |request, _| sphivedb_settings(request);
+}
+
+fn upload(request: &UploadLibraryRequest, limits: &Limits) -> Result<(), Failure> {
+    name(&request.name)?;
+    let (actual, limit) = (request.source.len(), limits.library_bytes);
+    if actual > limit {
+        return Err(Failure::too_large(Reason::LibraryTooLarge, "source", actual, limit));
+    }
+    pins(&request.pins)?;
+    author("uploaded_by", &request.uploaded_by)
+}
+
+fn rollback(request: &RollbackLibraryRequest) -> Result<(), Failure> {
+    name(&request.name)?;
+    author("activated_by", &request.activated_by)
+}
+
+fn sphivedb_settings(request: &SqlPutSphivedbSettingsRequest) -> Result<(), Failure> {
+    if request.first_dbfile > request.last_dbfile {
+        let problem = format!("{} is below first_dbfile, {}", request.last_dbfile, request.first_dbfile);
+        return Err(Failure::invalid_field("last_dbfile", problem));
+    }
+    Ok(())
+}
+
+/// Checks a schema's fields. Errors in its SQL are found only when the SQL runs.
+fn schema(request: &SqlPutSchemaRequest, limits: &Limits) -> Result<(), Failure> {
+    if request.dbname.is_empty() {
+        return Err(Failure::invalid_field("dbname", "must not be empty"));
+    }
+    // The schema is stored as one value, so it must fit into a write set with room to spare.
+    let (bytes, limit) = (request.encoded_len(), limits.write_set_bytes / 2);
+    if bytes > limit {
+        let problem = format!("the schema is {bytes} bytes in all, above the limit of {limit}");
+        return Err(Failure::invalid_field("ddl", problem).with("actual", bytes).with("limit", limit));
+    }
+    Ok(())
+}
+
+fn schedule(request: &ScheduleProcedureRequest, limits: &Limits) -> Result<(), Failure> {
+    if !request.name.is_empty() {
+        name(&request.name)?;
+    }
+    let ScheduleProcedureRequest { procedure, more_keys, args, values, every_ms, missed_ticks, created_by, .. } =
+        request;
+    schedules::call(request).validate(limits)?;
+    within("procedure", procedure.len(), "bytes", SCHEDULE_PROCEDURE_BYTES_MAX)?;
+    within("args", more_keys.len() + args.len() + values.len(), "keys and arguments", SCHEDULE_ARGUMENTS_MAX)?;
+    let bytes = more_keys.iter().chain(args).map(Bytes::len).chain(values.iter().map(Message::encoded_len)).sum();
+    within("args", bytes, "bytes in all", SCHEDULE_ARGUMENT_BYTES_MAX)?;
+    if !EVERY_MS.contains(every_ms) {
+        let (least, most) = (EVERY_MS.start(), EVERY_MS.end());
+        let problem = format!("must be {least} to {most} milliseconds, not {every_ms}");
+        return Err(Failure::invalid_field("every_ms", problem).with("actual", every_ms));
+    }
+    if MissedTicks::try_from(*missed_ticks).is_err() {
+        return Err(Failure::invalid_field("missed_ticks", format!("{missed_ticks} is no MissedTicks")));
+    }
+    author("created_by", created_by)
+}
+
+fn activate(request: &ActivateLibraryRequest) -> Result<(), Failure> {
+    name(&request.name)?;
+    if request.version == 0 {
+        return Err(Failure::invalid_field("version", "must be a version's number, from 1"));
+    }
+    if request.canary_percent > 99 {
+        let problem = format!("must be 1 to 99, or 0 for all calls, not {}", request.canary_percent);
+        return Err(Failure::invalid_field("canary_percent", problem));
+    }
+    author("activated_by", &request.activated_by)
+}
+
+fn pins(pins: &[LibraryPin]) -> Result<(), Failure> {
+    if pins.len() > PINS_MAX {
+        let problem = format!("{} pins, above the limit of {PINS_MAX}", pins.len());
+        return Err(Failure::invalid_field("pins", problem).with("actual", pins.len()).with("limit", PINS_MAX));
+    }
+    for (index, pin) in pins.iter().enumerate() {
+        name(&pin.name).map_err(|failure| at_operation("pins", index, failure))?;
+        if pin.version == 0 {
+            return Err(at_operation("pins", index, Failure::invalid_field("version", "must be a number from 1")));
+        }
+        if pins[..index].iter().any(|other| other.name == pin.name) {
+            let problem = Failure::invalid_field("name", format!("{} is pinned twice", pin.name));
+            return Err(at_operation("pins", index, problem));
+        }
+    }
+    Ok(())
+}
+
+fn library_limits(request: &SetLibraryLimitsRequest) -> Result<(), Failure> {
+    name(&request.name)?;
+    if request.concurrency.is_none() && request.cpu_percent.is_none() {
+        return Err(Failure::invalid_field("concurrency", "it or cpu_percent must be set"));
+    }
+    for (field, value, most) in
+        [("concurrency", request.concurrency, CONCURRENCY_MAX), ("cpu_percent", request.cpu_percent, CPU_PERCENT_MAX)]
+    {
+        if let Some(actual) = value.filter(|&value| value > most) {
+            let problem = format!("must be 1 to {most}, or 0 for no limit, not {actual}");
+            return Err(Failure::invalid_field(field, problem).with("actual", actual).with("limit", most));
+        }
+    }
+    author("set_by", &request.set_by)
+}
+
+fn author(field: &'static str, author: &str) -> Result<(), Failure> {
+    within(field, author.len(), "bytes", AUTHOR_BYTES_MAX)
+}
+
+fn within(field: &'static str, actual: usize, unit: &str, limit: usize) -> Result<(), Failure> {
+    if actual > limit {
+        let problem = format!("is {actual} {unit}, above the limit of {limit}");
+        return Err(Failure::invalid_field(field, problem).with("actual", actual).with("limit", limit));
+    }
+    Ok(())
+}
+
+/// Checks the name of a library or a schedule.
+pub(super) fn name(name: &str) -> Result<(), Failure> {
+    match is_name(name) {
+        true => Ok(()),
+        false => Err(Failure::invalid_field("name", "must be 1 to 64 letters, digits, '_' or '-'")),
+    }
+}

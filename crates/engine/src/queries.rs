@@ -1,0 +1,73 @@
+//! Describes each query, once.
+
+use cirrus_proto::internal::v1::Query;
+use cirrus_proto::internal::v1::query::Kind;
+use cirrus_proto::v1::{CallRequest, SlotRange};
+
+use crate::{Right, Scope};
+
+/// Everything that a node must know about a query, apart from how to answer it.
+#[derive(Clone, Copy, Debug)]
+pub struct QueryDescription<'q> {
+    /// What it names.
+    pub scope: Scope<'q>,
+    /// What a client needs to send it.
+    pub right: Right<'q>,
+    /// What answers it.
+    pub source: Source<'q>,
+}
+
+/// What answers a query.
+#[derive(Clone, Copy, Debug)]
+pub enum Source<'q> {
+    /// The shard's tables themselves.
+    State,
+    /// A read-only procedure.
+    Procedure(&'q CallRequest),
+    /// SQLite.
+    Databases,
+}
+
+/// Returns a query's description.
+#[inline]
+#[deny(clippy::wildcard_enum_match_arm)]
+pub fn describe_query(query: &Query) -> QueryDescription<'_> {
+    const INTERNAL: Right<'static> = Right::Internal("a query of the cluster itself");
+    let (scope, right, source) = match &query.kind {
+        Some(Kind::Get(get)) => (Scope::Keys(&get.key, &[]), Right::ReadKey(&get.key), Source::State),
+        Some(Kind::Scan(scan)) => (Scope::Slots(scan.slots), Right::ReadPrefix(&scan.prefix), Source::State),
+        // A call's other keys are checked while it runs.
+        Some(Kind::Call(request)) => {
+            (Scope::Keys(&request.key, &[]), Right::Call { request, read_only: true }, Source::Procedure(request))
+        }
+        Some(Kind::SqlQuery(request)) => {
+            let database = request.database.as_ref();
+            (Scope::Database(database), Right::ReadDatabase(database), Source::Databases)
+        }
+        Some(Kind::SqlDescribe(request)) => {
+            let database = request.database.as_ref();
+            (Scope::Database(database), Right::ReadDatabase(database), Source::Databases)
+        }
+        Some(Kind::SqlList(list)) => {
+            let dbname = list.request.as_ref().and_then(|request| request.dbname.as_deref());
+            (Scope::Slots(list.slots), Right::ListDatabases(dbname), Source::Databases)
+        }
+        Some(Kind::ScheduleProgress(request)) => (Scope::Slots(request.slots), INTERNAL, Source::State),
+        Some(
+            Kind::ListLibraries(_)
+            | Kind::GetLibrary(_)
+            | Kind::ListLibraryVersions(_)
+            | Kind::ListSchedules(_)
+            | Kind::SqlGetSchema(_)
+            | Kind::SqlListSchemas(_)
+            | Kind::SqlGetSphivedbSettings(_),
+        )
+        | None => (Scope::Shard, INTERNAL, Source::State),
+    };
+    QueryDescription { scope, right, source }
+}
+
+/// Returns the slots that a shard must have to answer the query.
+pub fn slots_of_query(query: &Query) -> Option<SlotRange> {
+    describe_query(query).scope.slots().next()
+}
