@@ -71,7 +71,7 @@ pub use recovery::{ArchiveProbe, Recovery};
 pub use replicas::creation::ReplicaCreator;
 pub use replicas::expiry::ExpirySweep;
 pub use replicas::leftovers::LeftoverSweep;
-pub use replicas::reader::{REQUEST_TIMEOUT, ReplicaReader, check_cursor, read_page, user_of_entry};
+pub use replicas::reader::{REQUEST_TIMEOUT, ReplicaReader, check_cursor, read_page};
 pub use replicas::removal::ReplicaRemoval;
 pub use replicas::split_reasons::SplitReasons;
 pub use replicas::trends::Trends;

@@ -25,7 +25,8 @@
 //! - The effects from [`Transaction::finish`] do not store the head, which is the shard's clock and counters. The proposer adds
 //!   [`ShardHead::effect`] once to each proposal.
 //!
-//! What the rest of a node must know about a command or a query is written down once: see [`describe`] and [`describe_query`].
+//! What the rest of a node must know about a command, a query or a table is written down once: see [`describe`], [`describe_query`] and
+//! [`tables`].
 //!
 //! Read in this order: [`View`], [`Overlay`], [`Transaction`], [`evaluate`], [`sessions`], and then the reads that do not go through the
 //! executor, [`get`] and [`shard_scan`].
@@ -45,6 +46,7 @@ pub mod sessions;
 pub mod split;
 mod state;
 mod sweep;
+pub mod tables;
 mod validate;
 
 pub use commands::batch::{RunSql, evaluate_batch, has_sql};

@@ -8,7 +8,7 @@ use cirrus_proto::{Failure, Reason};
 use crate::state::encoding::{decode_expiry_key, decode_value};
 use crate::state::head::Guard;
 use crate::state::revisions::VERSIONS_END;
-use crate::{Transaction, Value, effect, split};
+use crate::{Transaction, Value, effect, split, tables};
 
 /// Maximum size of the keys and values that the restore of one user changes. They must fit into one log entry.
 pub const USER_KEY_BYTES_MAX: usize = 16 << 20;
@@ -40,16 +40,11 @@ pub fn remove_erased(table: Table, key: &Bytes, tx: &mut Transaction<'_>) -> Res
         if tx.read(table, key)?.is_some() && tx.stored(of)?.is_none_or(|value| value.expires_at_ms != expires_at_ms) {
             tx.move_expiry(&key.slice_ref(of), expires_at_ms, 0);
         }
-    } else if matches!(table, Table::Data | Table::Sql) && tx.read(table, key)?.is_none() {
+    } else if tables::user_data(table).is_some() && tx.read(table, key)?.is_none() {
         tx.write_unlimited(table, key.clone(), None);
         return Ok(true);
     }
     Ok(false)
-}
-
-/// Returns the user of an entry in the expiry index.
-pub fn user_of_expiry(key: &[u8]) -> Option<&[u8]> {
-    decode_expiry_key(key).ok().map(|(_, key)| routing_key(key))
 }
 
 /// Makes all later versions higher than this one.

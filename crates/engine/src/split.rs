@@ -16,6 +16,7 @@ use prost::Message as _;
 use crate::sessions::{self, Admission};
 use crate::state::encoding::decode_expiry_key;
 use crate::sweep::first_keys;
+use crate::tables::{self, Ownership, TableDescription};
 use crate::{ShardHead, Transaction, databases, keys, slots_of_command};
 
 /// The key in `TABLE_META` of the position at which the next sweep begins.
@@ -24,8 +25,16 @@ const SWEPT_KEY: Bytes = Bytes::from_static(b"leftovers");
 const STEP_ENTRIES: usize = 1000;
 const STEP_BYTES: usize = 1 << 20;
 
-/// Returns the slot of a key in `TABLE_SQL`, whose format the engine does not know; `None` if the key is malformed.
-pub type SlotOfSqlKey = fn(&[u8]) -> Option<SlotRange>;
+// A `StatePosition` can only name the values, the databases and the expiry index.
+const _: () = {
+    let (mut index, mut with_slots) = (0, 0);
+    while index < tables::ALL.len() {
+        let description = tables::describe(tables::ALL[index]);
+        with_slots += !matches!(description, Some(TableDescription { ownership: Ownership::Shard, .. })) as usize;
+        index += 1;
+    }
+    assert!(with_slots == 3, "`walk` and `sweep_leftovers` must learn of the new table");
+};
 
 /// A stored value, or an entry or page of a database.
 pub struct Item {
@@ -94,11 +103,7 @@ pub fn check_together(command: &Command, own: SlotRange, tx: &mut Transaction<'_
 
 /// Takes one step of a walk through all keys and databases, including those of erased users. Returns the items, and the next position
 /// unless the walk has ended.
-pub fn walk(
-    tx: &Transaction<'_>,
-    from: &StatePosition,
-    slot_of_sql_key: SlotOfSqlKey,
-) -> Result<(Vec<Item>, Option<StatePosition>), Failure> {
+pub fn walk(tx: &Transaction<'_>, from: &StatePosition) -> Result<(Vec<Item>, Option<StatePosition>), Failure> {
     let table = if from.in_databases { Table::Sql } else { Table::Data };
     let mut next = (!from.in_databases).then(|| StatePosition { in_databases: true, ..Default::default() });
     let (mut found, mut total) = (Vec::new(), 0);
@@ -113,18 +118,18 @@ pub fn walk(
         ControlFlow::Continue(())
     })?;
     let item = |(key, bytes): (Bytes, usize)| {
-        let slot = if from.in_databases { slot_of_sql_key(&key) } else { Some(SlotRange::of_key(&key)) };
+        let slot = tables::slot_of(table, &key);
         Ok(Item { table, key, bytes, slot: slot.ok_or_else(|| Failure::internal("a stored key names no database"))? })
     };
     Ok((found.into_iter().map(item).collect::<Result<_, Failure>>()?, next))
 }
 
 /// Deletes the next leftovers. The position is part of the state, so any leader can go on.
-pub fn sweep_leftovers(tx: &mut Transaction<'_>, slot_of_sql_key: SlotOfSqlKey) -> Result<SweepOutcome, Failure> {
+pub fn sweep_leftovers(tx: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
     let Some(own) = tx.head().own_slots.filter(|own| own.has_leftovers) else { return Ok(SweepOutcome::default()) };
     let from = swept(tx)?;
     let (removed, next) = match from.in_expiry_index {
-        false => sweep_items(tx, own.range(), &from, slot_of_sql_key)?,
+        false => sweep_items(tx, own.range(), &from)?,
         true => sweep_expiry_index(tx, own.range(), &from)?,
     };
     let outcome = SweepOutcome { removed: removed as u32, more: next.is_some() };
@@ -151,9 +156,8 @@ fn sweep_items(
     tx: &mut Transaction<'_>,
     own: SlotRange,
     from: &StatePosition,
-    slot_of_sql_key: SlotOfSqlKey,
 ) -> Result<(usize, Option<StatePosition>), Failure> {
-    let (mut items, next) = walk(tx, from, slot_of_sql_key)?;
+    let (mut items, next) = walk(tx, from)?;
     items.retain(|item| !own.covers(item.slot));
     let removed = items.len();
     for Item { table, key, .. } in items {

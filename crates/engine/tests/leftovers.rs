@@ -56,7 +56,7 @@ fn the_sweep_deletes_the_names_of_erased_users_and_their_expiries() {
         let (erased, overlay) = (Erased(&shard.view), Overlay::new());
         let view = overlay.over(&erased);
         let mut tx = Transaction::new(&view, head, &shard.limits);
-        split::sweep_leftovers(&mut tx, |_| None).unwrap();
+        split::sweep_leftovers(&mut tx).unwrap();
         let effects;
         (effects, head) = tx.finish();
         shard.view.apply(&effects);

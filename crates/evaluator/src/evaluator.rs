@@ -65,9 +65,7 @@ impl ShardEvaluator {
                 return Ok(Evaluated { procedure, ..evaluated(reply::Kind::Call(response)) });
             }
             Kind::RunSchedule(request) => return self.run_schedule(request, transaction, thread),
-            Kind::SweepLeftovers(_) => {
-                reply::Kind::Sweep(split::sweep_leftovers(transaction, cirrus_sql::slot_of_key)?)
-            }
+            Kind::SweepLeftovers(_) => reply::Kind::Sweep(split::sweep_leftovers(transaction)?),
             Kind::SweepPages(_) => reply::Kind::Sweep(cirrus_sql::sweep_page_sets(transaction)?),
             Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
             Kind::RemoveErased(request) => restores::remove_erased(request, transaction)?,
@@ -202,7 +200,7 @@ impl Evaluator for ShardEvaluator {
     }
 
     fn sealed_for<'a>(&self, command: &'a Command, effect: &'a pb::Effect) -> Option<Cow<'a, [u8]>> {
-        guarded::sealed_for(command, effect)
+        cirrus_engine::tables::sealed_for(command, effect)
     }
 
     fn may_run_long(&self, command: &Command) -> bool {

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_cluster::{ClusterView, REQUEST_TIMEOUT, ReplicaReader, Router, SecurityRecovery, user_of_entry};
+use cirrus_cluster::{ClusterView, REQUEST_TIMEOUT, ReplicaReader, Router, SecurityRecovery};
+use cirrus_engine::tables::{self, UserData, user_of_entry};
 use cirrus_engine::{ShardHead, effect, erasures};
 use cirrus_evaluator::Evaluators;
 use cirrus_proto::internal::v1::command::Kind;
@@ -162,7 +163,7 @@ impl Erasure {
         users: &[Bytes],
         counts: &mut EraseUsersResponse,
     ) -> Result<(), Failure> {
-        for table in [Table::Data, Table::Sql, Table::Expiry] {
+        for table in tables::erased() {
             let mut next_key = Some(Bytes::new());
             while let Some(start) = next_key {
                 let request = ReadState { table: table.into(), start, users: users.to_vec(), with_pages: true };
@@ -181,8 +182,11 @@ impl Erasure {
                         if let Some(reply::Kind::Sweep(swept)) =
                             self.router.command(shard_id, command, deadline, true).await?.value.reply.kind
                         {
-                            let count = if table == Table::Data { &mut counts.keys } else { &mut counts.databases };
-                            *count += u64::from(swept.removed);
+                            match tables::user_data(table) {
+                                Some(UserData::Keys) => counts.keys += u64::from(swept.removed),
+                                Some(UserData::Databases) => counts.databases += u64::from(swept.removed),
+                                None => {}
+                            }
                         }
                     }
                 }

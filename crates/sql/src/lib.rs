@@ -39,7 +39,6 @@ mod cache;
 mod comparison;
 mod databases;
 mod functions;
-mod id;
 pub mod json_rpc;
 mod limits;
 mod listing;
@@ -52,8 +51,11 @@ mod statistics;
 mod storage;
 mod transfer;
 
+pub use cirrus_engine::tables::DatabaseId;
+pub use cirrus_engine::tables::database_keys::{
+    database_of_entry, database_of_page, page_key, page_prefix, prefixes_of, slot_of_key,
+};
 pub use databases::{Databases, Executed, Request};
-pub use id::DatabaseId;
 pub use limits::spent::Spent;
 pub use listing::{DatabaseInfo, Description, ListFilter, ListPage, SchemaObject, UpgradeFailure, list};
 pub use removal::Removal;
@@ -63,7 +65,6 @@ pub use sqlite::setup::initialize;
 pub use statement::{Cell, Column, Parameters, Part, ResultSet, Statement, TakeParts};
 pub use statistics::Statistics;
 pub use storage::changes::{Change, changed_databases};
-pub use storage::keys::{database_of_entry, database_of_page, page_key, page_prefix, prefixes_of, slot_of_key};
 pub use storage::page::fuzz_page;
 pub use storage::page_sets::{has_contents_of, is_live, sweep_page_sets};
 pub use storage::stored::{Stored, decode_entry};

@@ -1,6 +1,5 @@
 //! Asks replicas about their logs and states, and answers such requests.
 
-use std::borrow::Cow;
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -8,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_engine::effect;
+use cirrus_engine::tables::user_of_entry;
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{
@@ -258,14 +258,6 @@ impl ReplicaReader {
             tokio::time::sleep(MAP_POLL).await;
         }
         Err(Failure::new(Reason::NotReady, "this node has not learned of a split yet"))
-    }
-}
-
-/// Returns the user of an entry in a shard's state, including those of the expiry index.
-pub fn user_of_entry(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'_, [u8]>> {
-    match table {
-        Table::Expiry => cirrus_engine::restoring::user_of_expiry(key).map(Cow::Borrowed),
-        _ => cirrus_evaluator::owner_of(table, key, with_pages),
     }
 }
 

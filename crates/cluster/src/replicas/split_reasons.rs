@@ -154,13 +154,7 @@ impl SplitReasons {
         while let Some(from) = position {
             let Some((shard, _)) = self.candidate(shard_id).filter(|(_, now)| *now == halves) else { return Ok(None) };
             let (began, limits) = (Instant::now(), self.cluster.limits());
-            let step = move || {
-                split::walk(
-                    &Transaction::new(&shard.view(), ShardHead::default(), &limits),
-                    &from,
-                    cirrus_sql::slot_of_key,
-                )
-            };
+            let step = move || split::walk(&Transaction::new(&shard.view(), ShardHead::default(), &limits), &from);
             let (items, next) = threads::spawn_blocking(step).await.map_err(Failure::internal)??;
             for item in items {
                 bytes[usize::from(halves[1].covers(item.slot))] += item.bytes as u64;

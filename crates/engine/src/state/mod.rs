@@ -8,7 +8,7 @@ pub(crate) mod head;
 pub(crate) mod memory;
 mod merge;
 pub(crate) mod overlay;
-mod per_table;
+pub(crate) mod per_table;
 pub mod revisions;
 pub(crate) mod transaction;
 pub(crate) mod view;

@@ -43,10 +43,3 @@ pub use self::security::{Record, record};
 pub(crate) use self::terms::{Called, Terms};
 pub(crate) use self::view::{CATALOG_WAIT, CatalogHandle, Found};
 pub use cirrus_proto::CATALOG_SHARD;
-
-/// Whether an entry belongs to a library, a schedule or a schema. A restore copies these entries. All others describe one cluster.
-pub fn is_definition(key: &[u8]) -> bool {
-    const PREFIXES: [&str; 6] =
-        ["library", "deleted-library/", "schedule/", "last-schedule", "sql-schema/", "sphivedb"];
-    PREFIXES.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
-}

@@ -1,17 +1,15 @@
 //! What surrounds a data shard's command: the caller's rights, its share of the node, and the users' quotas.
 
-use std::borrow::Cow;
 use std::time::Duration;
 
 use cirrus_access::needs;
-use cirrus_engine::{Cost, Transaction, describe, schedules, sessions};
+use cirrus_engine::{Cost, Transaction, describe};
 use cirrus_proto::Reason;
-use cirrus_proto::internal::v1::{Command, Effect, SecurityRecord, Table};
+use cirrus_proto::internal::v1::Command;
 use cirrus_replication::{Evaluated, Stopped, ThreadKind};
 
 use super::ShardEvaluator;
 use crate::catalog::CATALOG_WAIT;
-use crate::owners::owner_of;
 use crate::shares::Claim;
 
 impl ShardEvaluator {
@@ -50,17 +48,5 @@ fn runs_code(command: &Command) -> bool {
     match describe(command).properties().cost {
         Cost::Procedure | Cost::Sql => true,
         Cost::Small | Cost::Values(_) | Cost::Long => false,
-    }
-}
-
-/// Returns the user with whose key an effect is sealed, if it is sealed at all. The empty name, which no user has, stands for the cluster.
-pub(super) fn sealed_for<'a>(command: &'a Command, effect: &'a Effect) -> Option<Cow<'a, [u8]>> {
-    let for_cluster = |is_sealed: bool| is_sealed.then_some(Cow::Borrowed(&b""[..]));
-    match effect.table() {
-        Table::Sessions => sessions::is_reply_key(&effect.key).then(|| describe(command).scope().user().into()),
-        // If the progress vanished with a user, the schedule's ticks would run again.
-        Table::Meta => for_cluster(schedules::name_of_progress(&effect.key).is_some()),
-        Table::Catalog => for_cluster(effect.key == SecurityRecord::Secrets.key()),
-        table => owner_of(table, &effect.key, true),
     }
 }

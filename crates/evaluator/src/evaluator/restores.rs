@@ -3,31 +3,19 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_engine::{Transaction, archiving, effect, named_database, restoring, schedules};
+use cirrus_engine::{Transaction, archiving, effect, named_database, restoring};
 use cirrus_proto::internal::v1::restore_user::Step;
-use cirrus_proto::internal::v1::{Done, Effect, Load, RemoveErased, RestoreUser, SweepOutcome, Table, reply};
+use cirrus_proto::internal::v1::{Done, Effect, Load, RemoveErased, RestoreUser, SweepOutcome, reply};
 use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::{SlotRange, SqlDatabase};
 use cirrus_proto::{Failure, Reason};
 
 use super::ShardEvaluator;
-use crate::catalog::is_definition;
 use crate::databases::database_id;
+use cirrus_engine::tables::{self, UserData, may_load};
 
 /// Maximum number of keys that one command clears.
 const CLEARED_MAX: usize = 1000;
-
-/// Whether a restore may write this key to a shard with these slots. Everything else belongs to the cluster that is being filled.
-fn may_load(table: Table, key: &[u8], slots: Option<SlotRange>) -> bool {
-    match (table, slots) {
-        (Table::Sessions, _) => true,
-        (Table::Catalog, None) => is_definition(key),
-        (Table::Data, Some(slots)) => slots.has_key(key),
-        (Table::Sql, Some(slots)) => cirrus_sql::slot_of_key(key).is_some_and(|slot| slots.covers(slot)),
-        (Table::Meta, Some(_)) => schedules::name_of_progress(key).is_some(),
-        _ => false,
-    }
-}
 
 pub(super) fn load(command: &Load, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
     if command.clear {
@@ -50,9 +38,10 @@ pub(super) fn load(command: &Load, transaction: &mut Transaction<'_>) -> Result<
 pub(super) fn remove_erased(command: &RemoveErased, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
     let (own, mut removed) = (transaction.head().own_slots.map_or(SlotRange::ALL, |own| own.range()), 0);
     for deletion in &command.deletions {
-        let counts = match deletion.table() {
-            Table::Data => own.has_key(&deletion.key),
-            _ => {
+        let counts = match tables::user_data(deletion.table()) {
+            None => false,
+            Some(UserData::Keys) => own.has_key(&deletion.key),
+            Some(UserData::Databases) => {
                 cirrus_sql::database_of_entry(&deletion.key).is_some_and(|id| own.covers(SlotRange::of_user(&id.user)))
             }
         };
@@ -66,7 +55,7 @@ pub(super) fn remove_erased(command: &RemoveErased, transaction: &mut Transactio
 
 fn clear(slots: Option<SlotRange>, transaction: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
     let mut deletions: Vec<Effect> = Vec::new();
-    for table in [Table::Catalog, Table::Data, Table::Sql, Table::Sessions, Table::Meta] {
+    for table in tables::backed_up() {
         transaction.scan_table(table, &[], None, &mut |key, _| {
             if deletions.len() == CLEARED_MAX {
                 return ControlFlow::Break(());

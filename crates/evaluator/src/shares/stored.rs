@@ -10,12 +10,11 @@ use bytes::Bytes;
 use cirrus_access::Policy;
 use cirrus_encryption::plain_bytes;
 use cirrus_engine::{Savepoint, Transaction};
-use cirrus_proto::internal::v1::Table;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
 use parking_lot::Mutex;
 
-use crate::owners::owner_of;
+use cirrus_engine::tables::{self, owner_of};
 
 /// Maximum number of users whose sums are kept for one shard. Above it, the smaller half is dropped.
 const USERS_MAX: usize = 100_000;
@@ -47,7 +46,7 @@ impl StoredBytes {
     pub fn measure(&self, shard: &Shard) -> Result<(), Failure> {
         let (pinned, mut sums) = (shard.state().pin(), Sums::new());
         let snapshot = pinned.snapshot().map_err(Failure::internal)?;
-        for table in [Table::Data, Table::Sql] {
+        for table in tables::with_user_data() {
             let mut visit = |key: &[u8], stored: &[u8]| {
                 if let Some(user) = owner_of(table, key, true) {
                     add(&mut sums, &user, (key.len() + plain_bytes(stored)) as i64);
@@ -81,7 +80,7 @@ impl StoredBytes {
         since: Savepoint,
     ) -> Result<(), Failure> {
         let mut changes: HashMap<Vec<u8>, (u64, i64)> = HashMap::new();
-        for table in [Table::Data, Table::Sql] {
+        for table in tables::with_user_data() {
             for (key, stored) in transaction.written_after(since, table) {
                 let Some(user) = owner_of(table, key, true) else { continue };
                 let Some(quota) = policy.quota(&user).filter(|quota| quota.stored_bytes > 0) else { continue };

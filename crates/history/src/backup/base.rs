@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_cluster::{Cadence, ClusterView, Next, Task, read_page};
+use cirrus_engine::tables;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::note_archive::Note;
 use cirrus_proto::internal::v1::{ArchivedLogProgress, BackupTarget, Base, ReadState, Table};
@@ -16,9 +17,6 @@ use cirrus_replication::Shard;
 use tokio::time::Instant;
 
 use super::archiver::{Archiver, Archivers, note};
-
-/// The tables in the order in which they are copied. A restore builds the expiry index anew.
-const TABLES: [Table; 5] = [Table::Data, Table::Sql, Table::Sessions, Table::Meta, Table::Catalog];
 
 /// Returns the base if the archived log continues it. It does not after a gap, nor if the shard has inherited the base in a split.
 pub(super) fn continued_by(base: Option<Base>, log: &ArchivedLogProgress) -> Option<Base> {
@@ -66,7 +64,7 @@ impl BaseCopy {
             _ => Base {
                 backup_number: target.last_number,
                 start: Some(self.cluster.with_slots(shard.position())),
-                next_table: TABLES[0].into(),
+                next_table: tables::backed_up().next().unwrap_or(Table::Unspecified).into(),
                 log_bytes_before: log.bytes,
                 ..Base::default()
             },
@@ -84,7 +82,7 @@ impl BaseCopy {
             }
             if next_key.is_none() {
                 base.set_next_table(
-                    TABLES.into_iter().skip_while(|earlier| *earlier != table).nth(1).unwrap_or(Table::Unspecified),
+                    tables::backed_up().skip_while(|earlier| *earlier != table).nth(1).unwrap_or(Table::Unspecified),
                 );
             }
             // The end of a small table is not worth a log entry.

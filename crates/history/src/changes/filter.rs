@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use cirrus_encryption::Keys;
+use cirrus_engine::tables::{self, UserData};
 use cirrus_engine::{effect, restoring};
 use cirrus_evaluator::databases::database_message;
 use cirrus_proto::Failure;
 use cirrus_proto::history::LoggedCommand;
-use cirrus_proto::internal::v1::{CommandRecord, Effect, LogCursor, Table};
+use cirrus_proto::internal::v1::{CommandRecord, Effect, LogCursor};
 use cirrus_proto::name::{ProcedureName, is_name};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Cause, Change, ChangedDatabase, ChangedKey, FollowRequest, KeyValuePair, RequestId, SlotRange};
@@ -74,10 +75,12 @@ impl Filter {
             return Ok(None);
         }
         for effect in command.effects {
-            match effect.table() {
-                Table::Data => keys.extend(self.key(effect, cursor, ring)?),
-                Table::Sql if self.has_databases => databases.extend(self.database(effect, cursor, ring)?),
-                _ => {}
+            match tables::user_data(effect.table()) {
+                Some(UserData::Keys) => keys.extend(self.key(effect, cursor, ring)?),
+                Some(UserData::Databases) if self.has_databases => {
+                    databases.extend(self.database(effect, cursor, ring)?)
+                }
+                Some(UserData::Databases) | None => {}
             }
         }
         let request_id =

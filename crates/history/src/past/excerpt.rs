@@ -5,8 +5,8 @@ use std::collections::{HashMap, HashSet};
 use bytes::Bytes;
 use cirrus_archive::Archive;
 use cirrus_encryption::Keys;
+use cirrus_engine::tables::{self, owner_of};
 use cirrus_engine::{MemoryView, Value, effect, restoring};
-use cirrus_evaluator::owner_of;
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{Chunk, Effect, LogCursor, Table};
 use cirrus_proto::v1::{Cause, Moment, SlotRange};
@@ -99,7 +99,7 @@ impl Excerpt {
             Some((table, prefixes)) => {
                 chunk.table() == *table && prefixes.iter().any(|prefix| Archive::may_have_prefix(chunk, prefix))
             }
-            None => matches!(chunk.table(), Table::Data | Table::Sql),
+            None => tables::user_data(chunk.table()).is_some(),
         }
     }
 

@@ -121,8 +121,10 @@ impl Past {
     /// Fills an excerpt of whole users, whose moments must lie after everything. Returns the cursors from which [`Self::replay`] goes on.
     pub(crate) async fn read_present(&self, excerpt: &mut Excerpt) -> Result<Vec<LogCursor>, Failure> {
         let starts = self.reader.log_ends(|slots| !excerpt.owners_in(Some(slots)).is_empty()).await?;
-        for (start, table) in
-            starts.iter().flat_map(|start| [(*start, Table::Data), (*start, Table::Sql)]).collect::<Vec<_>>()
+        for (start, table) in starts
+            .iter()
+            .flat_map(|start| cirrus_engine::tables::with_user_data().map(move |table| (*start, table)))
+            .collect::<Vec<_>>()
         {
             let (users, with_pages) = (excerpt.owners_in(start.slots), excerpt.with_pages);
             let mut next_key = Some(bytes::Bytes::new());

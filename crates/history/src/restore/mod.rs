@@ -14,8 +14,9 @@ use cirrus_access::Policy;
 use cirrus_archive::{ArchivedLog, Stores, base_of};
 use cirrus_cluster::{ClusterView, REQUEST_TIMEOUT, ReplicaReader, RestoreLock, Router};
 use cirrus_encryption::Keys;
+use cirrus_engine::tables::{self, Restore, UserData, is_definition};
 use cirrus_engine::{MemoryView, ShardHead, effect, revisions, schedules, sessions};
-use cirrus_evaluator::catalog::{self, is_definition};
+use cirrus_evaluator::catalog::{self};
 use cirrus_proto::internal::v1::effect::Change;
 use cirrus_proto::internal::v1::{
     Effect, LogCursor, ReadState, SecurityRecord, ShardBackup, StoredAccess, StoredEncryption, Table, history_request,
@@ -163,18 +164,16 @@ impl ClusterRestore {
     }
 
     async fn check_empty(&self) -> Result<(), Failure> {
-        let of_data =
-            (1..=self.router.shard_count()).flat_map(|shard_id| [(shard_id, Table::Data), (shard_id, Table::Sql)]);
+        let of_data = (1..=self.router.shard_count())
+            .flat_map(|shard_id| tables::with_user_data().map(move |table| (shard_id, table)));
         for (shard_id, table) in of_data.chain([(CATALOG_SHARD, Table::Catalog)]).collect::<Vec<_>>() {
             let request = history_request::Kind::ReadState(ReadState { table: table.into(), ..ReadState::default() });
             let pairs = self.reader.ask_leader(shard_id, request).await?.page.unwrap_or_default().pairs;
-            let what = match table {
-                Table::Data if !pairs.is_empty() => "keys",
-                Table::Sql if !pairs.is_empty() => "databases",
-                Table::Catalog if pairs.iter().any(|pair| is_definition(&pair.key)) => {
-                    "or has had libraries or schemas"
-                }
-                _ => continue,
+            let what = match tables::user_data(table) {
+                Some(UserData::Keys) if !pairs.is_empty() => "keys",
+                Some(UserData::Databases) if !pairs.is_empty() => "databases",
+                None if pairs.iter().any(|pair| is_definition(&pair.key)) => "or has had libraries or schemas",
+                Some(UserData::Keys | UserData::Databases) | None => continue,
             };
             let text = format!(
                 "this cluster has {what}. Restore into a new cluster, or use `cirrus restore-user` for single users"
@@ -321,19 +320,14 @@ fn with_key_ring(failure: Failure) -> Failure {
 impl Collected {
     async fn take(&mut self, effects: &[Effect], keys: &Keys, loader: &mut Loader<'_>) -> Result<(), Failure> {
         for effect in effects {
-            let (slot, is_kept) = match effect.table() {
-                Table::Data => (Some(SlotRange::of_key(&effect.key)), false),
-                Table::Sql => (cirrus_sql::slot_of_key(&effect.key), false),
-                Table::Sessions => (None, true),
-                Table::Catalog => (None, is_definition(&effect.key) || effect.key == SecurityRecord::Access.key()),
-                Table::Meta => (None, schedules::name_of_progress(&effect.key).is_some()),
-                // The new shards build their own index.
-                Table::Expiry => (None, false),
-                Table::Unspecified => {
-                    return Err(Failure::new(
-                        Reason::ArchiveDamaged,
-                        "the archive has a table that this version lacks",
-                    ));
+            let unknown = || Failure::new(Reason::ArchiveDamaged, "the archive has a table that this version lacks");
+            let (slot, is_kept) = match tables::describe(effect.table()).ok_or_else(unknown)?.restore {
+                Restore::Rebuilt => (None, false),
+                Restore::BySlot => (tables::slot_of(effect.table(), &effect.key), false),
+                Restore::Merged => (None, true),
+                Restore::IntoDataShards(selects) => (None, selects(&effect.key)),
+                Restore::IntoCatalog(selects) => {
+                    (None, selects(&effect.key) || effect.key == SecurityRecord::Access.key())
                 }
             };
             let opened = keys.open_effect(effect).map_err(with_key_ring)?;

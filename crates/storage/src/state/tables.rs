@@ -9,24 +9,35 @@ pub(super) const APPLIED: &str = "applied";
 pub(super) const APPLIED_LOG_ID: &[u8] = b"log_id";
 pub(super) const APPLIED_MEMBERSHIP: &[u8] = b"membership";
 
-/// All tables of a state. Do not rename them: the names are on disk.
-pub(super) const NAMES: [&str; 7] = ["data", "expiry", "sessions", "meta", "catalog", "sql", APPLIED];
-
 /// Tables that are missing in states written by older versions. They are created when the state is opened.
 pub(super) const NEWER: [&str; 1] = ["sql"];
 
-/// All tables that an effect can change.
-pub(super) const TABLES: [Table; 6] =
-    [Table::Data, Table::Expiry, Table::Sessions, Table::Meta, Table::Catalog, Table::Sql];
+/// Makes the lists of tables from the arms of a `match`, so that a table without a name does not compile.
+macro_rules! names {
+    ($($table:ident => $name:literal,)*) => {
+        const COUNT: usize = [$($name),*].len();
 
-pub(super) fn table_name(table: Table) -> Result<&'static str, StorageError> {
-    match table {
-        Table::Data => Ok("data"),
-        Table::Expiry => Ok("expiry"),
-        Table::Sessions => Ok("sessions"),
-        Table::Meta => Ok("meta"),
-        Table::Catalog => Ok("catalog"),
-        Table::Sql => Ok("sql"),
-        Table::Unspecified => Err(StorageError::Refused("no table is named".to_owned())),
-    }
+        /// All tables that an effect can change.
+        pub(super) const TABLES: [Table; COUNT] = [$(Table::$table),*];
+
+        /// The names of all tables of a state.
+        pub(super) const NAMES: [&str; COUNT + 1] = [$($name,)* APPLIED];
+
+        pub(super) fn table_name(table: Table) -> Result<&'static str, StorageError> {
+            match table {
+                $(Table::$table => Ok($name),)*
+                Table::Unspecified => Err(StorageError::Refused("no table is named".to_owned())),
+            }
+        }
+    };
+}
+
+// Neither rename nor reorder them: the names are on disk, and the hash of a replica follows this order.
+names! {
+    Data => "data",
+    Expiry => "expiry",
+    Sessions => "sessions",
+    Meta => "meta",
+    Catalog => "catalog",
+    Sql => "sql",
 }

@@ -4,7 +4,7 @@
 //! 1, dbfile, user, dbname            a database's entry; entries are sorted by dbfile, user and dbname
 //! 2, dbfile, user, dbname, number    a page, counted from 1; all pages of a database are adjacent
 //! 3, dbfile, user, dbname, set, number   the same for a restored database, whose entry names a set of pages above 0
-//! 4, dbfile, user, dbname, set       the record of a set that no database uses (`page_sets.rs`)
+//! 4, dbfile, user, dbname, set       the record of a set that no database uses (`page_sets.rs` in `cirrus-sql`)
 //! ```
 //!
 //! Numbers are 4 bytes and sets 8, big-endian. In a string, each byte 0 is followed by a byte 255, and the bytes 0 and 1 mark the end.
@@ -13,17 +13,19 @@
 use bytes::Bytes;
 use cirrus_proto::v1::SlotRange;
 
-use crate::DatabaseId;
+use super::DatabaseId;
 
 const ENTRIES: u8 = 1;
 const PAGES: u8 = 2;
 const PAGES_OF_SETS: u8 = 3;
-pub(crate) const UNUSED_SETS: u8 = 4;
+/// The first byte of the records of sets that no database uses.
+pub const UNUSED_SETS: u8 = 4;
 
 const ESCAPED: u8 = 0xff;
 const END: u8 = 0x01;
 
-pub(crate) fn entry_key(id: &DatabaseId) -> Vec<u8> {
+/// Returns the key of a database's entry.
+pub fn entry_key(id: &DatabaseId) -> Vec<u8> {
     key(ENTRIES, id)
 }
 
@@ -35,11 +37,13 @@ pub fn page_prefix(id: &DatabaseId, set: u64) -> Vec<u8> {
     }
 }
 
-pub(crate) fn set_record_key(id: &DatabaseId, set: u64) -> Bytes {
+/// Returns the key of the record of a set that no database uses.
+pub fn set_record_key(id: &DatabaseId, set: u64) -> Bytes {
     [&key(UNUSED_SETS, id)[..], &set.to_be_bytes()].concat().into()
 }
 
-pub(crate) fn set_of_record(key: &[u8]) -> Option<(DatabaseId, u64)> {
+/// Returns the database and the set whose record has this key; `None` for other keys.
+pub fn set_of_record(key: &[u8]) -> Option<(DatabaseId, u64)> {
     let (id, rest) = parse(key.strip_prefix(&[UNUSED_SETS])?)?;
     Some((id, u64::from_be_bytes(rest.try_into().ok()?)))
 }
@@ -55,7 +59,7 @@ pub fn page_key(prefix: &[u8], number: u32) -> Bytes {
 }
 
 /// Returns the first key after all keys that begin with `prefix`, which must contain a byte below 255.
-pub(crate) fn past(prefix: &[u8]) -> Vec<u8> {
+pub fn past(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while end.pop_if(|last| *last == u8::MAX).is_some() {}
     if let Some(last) = end.last_mut() {
@@ -66,7 +70,7 @@ pub(crate) fn past(prefix: &[u8]) -> Vec<u8> {
 
 /// Returns the common prefix of the entries in one dbfile whose users' names begin with `user_prefix`. Without a dbfile, returns the prefix
 /// of all entries.
-pub(crate) fn entries_prefix(dbfile: Option<u32>, user_prefix: &[u8]) -> Vec<u8> {
+pub fn entries_prefix(dbfile: Option<u32>, user_prefix: &[u8]) -> Vec<u8> {
     let mut prefix = vec![ENTRIES];
     if let Some(dbfile) = dbfile {
         prefix.extend(dbfile.to_be_bytes());

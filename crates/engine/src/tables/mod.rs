@@ -1,0 +1,232 @@
+//! Describes each table of a shard, once.
+//!
+//! Splits, encryption, backups, restores, erasures, quotas and the history all go by these descriptions. A table without one does not
+//! compile.
+
+mod database_id;
+pub mod database_keys;
+
+use std::borrow::Cow;
+
+use cirrus_proto::internal::v1::{Command, Effect, SecurityRecord, Table};
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::SlotRange;
+
+pub use self::database_id::DatabaseId;
+use crate::schedules::name_of_progress;
+use crate::sessions::is_reply_key;
+use crate::state::encoding::decode_expiry_key;
+use crate::state::per_table::TABLE_COUNT;
+
+/// Everything that the rest of a node must know about a table.
+#[derive(Clone, Copy)]
+pub struct TableDescription {
+    /// To whom its entries belong.
+    pub ownership: Ownership,
+    /// With whose key its values are encrypted, if the cluster encrypts.
+    pub sealing: Sealing,
+    /// Which entries go from a backup into a new cluster.
+    pub restore: Restore,
+}
+
+/// To whom a table's entries belong.
+#[derive(Clone, Copy)]
+pub enum Ownership {
+    /// Users' data. It goes with its slot in a split, counts towards quotas, has a history, is shown to watchers, and is erased.
+    Data(UserData),
+    /// An index with the names of users' keys. It goes with them in a split, and is erased. The function finds the key in an entry.
+    Index(fn(&[u8]) -> Option<&[u8]>),
+    /// The shard's own records, whose keys name no user. Both halves of a split keep them.
+    Shard,
+}
+
+/// The kinds of users' data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UserData {
+    /// Keys with their values.
+    Keys,
+    /// The entries and pages of databases.
+    Databases,
+}
+
+/// Selects entries by their keys.
+pub type KeyFilter = fn(&[u8]) -> bool;
+
+/// With whose key a table's values are encrypted. Keys never are.
+#[derive(Clone, Copy)]
+pub enum Sealing {
+    /// With nobody's, since the values are empty.
+    Never,
+    /// With the key of each entry's owner.
+    ForOwner,
+    /// The selected entries, with the key of the user whose command wrote them.
+    ForWriter(KeyFilter),
+    /// The selected entries, with the cluster's own key.
+    ForCluster(KeyFilter),
+}
+
+/// Which of a table's entries go from a backup into a new cluster.
+#[derive(Clone, Copy)]
+pub enum Restore {
+    /// None. Backups leave the table out, and the new shards build it again.
+    Rebuilt,
+    /// Each entry, into the shard that has its slot.
+    BySlot,
+    /// All entries, merged by [`crate::sessions::merge`], into every shard that has some of the old shard's slots.
+    Merged,
+    /// The selected entries, into data shards.
+    IntoDataShards(KeyFilter),
+    /// The selected entries, into the catalog.
+    IntoCatalog(KeyFilter),
+}
+
+/// Makes the list of all tables from the arms of a `match`, so that neither can lack one.
+macro_rules! tables {
+    ($($table:ident => $description:expr,)*) => {
+        /// All tables, in the order in which backups copy them.
+        pub const ALL: &[Table] = &[$(Table::$table),*];
+
+        /// Returns a table's description; `None` for a table that this version does not know.
+        #[inline]
+        pub const fn describe(table: Table) -> Option<TableDescription> {
+            match table {
+                $(Table::$table => Some($description),)*
+                Table::Unspecified => None,
+            }
+        }
+    };
+}
+
+tables! {
+    Data => TableDescription {
+        ownership: Ownership::Data(UserData::Keys),
+        sealing: Sealing::ForOwner,
+        restore: Restore::BySlot,
+    },
+    Sql => TableDescription {
+        ownership: Ownership::Data(UserData::Databases),
+        sealing: Sealing::ForOwner,
+        restore: Restore::BySlot,
+    },
+    Expiry => TableDescription {
+        ownership: Ownership::Index(expiring_key),
+        sealing: Sealing::Never,
+        restore: Restore::Rebuilt,
+    },
+    Sessions => TableDescription {
+        ownership: Ownership::Shard,
+        sealing: Sealing::ForWriter(is_reply_key),
+        restore: Restore::Merged,
+    },
+    Meta => TableDescription {
+        ownership: Ownership::Shard,
+        // If a schedule's progress vanished with a user, its ticks would run again.
+        sealing: Sealing::ForCluster(is_progress),
+        restore: Restore::IntoDataShards(is_progress),
+    },
+    Catalog => TableDescription {
+        ownership: Ownership::Shard,
+        sealing: Sealing::ForCluster(is_secret),
+        restore: Restore::IntoCatalog(is_definition),
+    },
+}
+
+const _: () = assert!(ALL.len() + 1 == TABLE_COUNT, "the maps of a transaction lack a table");
+
+fn expiring_key(index_key: &[u8]) -> Option<&[u8]> {
+    decode_expiry_key(index_key).ok().map(|(_, key)| key)
+}
+
+fn is_progress(key: &[u8]) -> bool {
+    name_of_progress(key).is_some()
+}
+
+fn is_secret(key: &[u8]) -> bool {
+    SecurityRecord::is_secret(Table::Catalog, key)
+}
+
+/// Whether an entry of the catalog belongs to a library, a schedule or a schema. A restore copies these entries. All others describe
+/// one cluster.
+pub fn is_definition(key: &[u8]) -> bool {
+    const PREFIXES: [&str; 6] =
+        ["library", "deleted-library/", "schedule/", "last-schedule", "sql-schema/", "sphivedb"];
+    PREFIXES.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+}
+
+fn all_where(holds: fn(TableDescription) -> bool) -> impl Iterator<Item = Table> + Clone {
+    ALL.iter().copied().filter(move |table| describe(*table).is_some_and(holds))
+}
+
+/// Returns the tables with users' data.
+pub fn with_user_data() -> impl Iterator<Item = Table> + Clone {
+    all_where(|table| matches!(table.ownership, Ownership::Data(_)))
+}
+
+/// Returns the tables from which an erasure deletes a user's entries.
+pub fn erased() -> impl Iterator<Item = Table> + Clone {
+    all_where(|table| !matches!(table.ownership, Ownership::Shard))
+}
+
+/// Returns the tables that a backup copies, in order.
+pub fn backed_up() -> impl Iterator<Item = Table> + Clone {
+    all_where(|table| !matches!(table.restore, Restore::Rebuilt))
+}
+
+/// Returns the kind of users' data that a table holds, if it holds any.
+pub fn user_data(table: Table) -> Option<UserData> {
+    match describe(table)?.ownership {
+        Ownership::Data(data) => Some(data),
+        Ownership::Index(_) | Ownership::Shard => None,
+    }
+}
+
+/// Returns the owner of a value, of a database's entry and, if `with_pages` is set, of a page. A key's owner is its routing key.
+pub fn owner_of(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'_, [u8]>> {
+    match user_data(table)? {
+        UserData::Keys => Some(routing_key(key).into()),
+        UserData::Databases => {
+            let of_page = || database_keys::database_of_page(key).filter(|_| with_pages);
+            Some(Vec::from(database_keys::database_of_entry(key).or_else(of_page)?.user).into())
+        }
+    }
+}
+
+/// Like [`owner_of`], but also for the entries of indexes.
+pub fn user_of_entry(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'_, [u8]>> {
+    match describe(table)?.ownership {
+        Ownership::Data(_) => owner_of(table, key, with_pages),
+        Ownership::Index(indexed_key) => Some(routing_key(indexed_key(key)?).into()),
+        Ownership::Shard => None,
+    }
+}
+
+/// Returns the slot of an entry with users' data; `None` for other entries, and if the key is malformed.
+pub fn slot_of(table: Table, key: &[u8]) -> Option<SlotRange> {
+    match user_data(table)? {
+        UserData::Keys => Some(SlotRange::of_key(key)),
+        UserData::Databases => database_keys::slot_of_key(key),
+    }
+}
+
+/// Returns the user with whose key a command's effect is sealed, if it is sealed at all. The empty name, which no user has, stands for the
+/// cluster.
+pub fn sealed_for<'a>(command: &'a Command, effect: &'a Effect) -> Option<Cow<'a, [u8]>> {
+    match describe(effect.table())?.sealing {
+        Sealing::Never => None,
+        Sealing::ForOwner => owner_of(effect.table(), &effect.key, true),
+        Sealing::ForWriter(selects) => selects(&effect.key).then(|| crate::describe(command).scope().user().into()),
+        Sealing::ForCluster(selects) => selects(&effect.key).then_some(Cow::Borrowed(&[][..])),
+    }
+}
+
+/// Whether a restore may write this key to a shard with these slots; the catalog has none. Everything else belongs to the cluster that is
+/// being filled.
+pub fn may_load(table: Table, key: &[u8], slots: Option<SlotRange>) -> bool {
+    describe(table).is_some_and(|description| match description.restore {
+        Restore::Rebuilt => false,
+        Restore::BySlot => slots.zip(slot_of(table, key)).is_some_and(|(slots, slot)| slots.covers(slot)),
+        Restore::Merged => true,
+        Restore::IntoDataShards(selects) => slots.is_some() && selects(key),
+        Restore::IntoCatalog(selects) => slots.is_none() && selects(key),
+    })
+}
