@@ -1,6 +1,7 @@
 //! Describes and evaluates batches. A batch contains several writes: either all of them take effect, or none does.
 
 use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::reply;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::write_operation::Operation;
 use cirrus_proto::v1::{
@@ -8,7 +9,7 @@ use cirrus_proto::v1::{
     write_result,
 };
 
-use super::description::{Cost, Description, Properties, Require, Shards, Space, has_request_id};
+use super::description::{Cost, Description, MayRead, Properties, Require, Shards, Space, has_request_id};
 use super::scope::Scope;
 use super::{single_key, sql};
 use crate::Transaction;
@@ -16,6 +17,17 @@ use crate::state::bounds::check_write_set;
 
 impl Description for BatchRequest {
     has_request_id!(Batch);
+
+    fn redact(&self, reply: &mut reply::Kind, may_read: MayRead<'_>) {
+        let reply::Kind::Batch(response) = reply else { return };
+        for (one, result) in self.operations.iter().zip(&mut response.results) {
+            if let (Some(Operation::Delete(delete)), Some(write_result::Result::Delete(response))) =
+                (&one.operation, &mut result.result)
+            {
+                single_key::redact_delete(delete, response, may_read);
+            }
+        }
+    }
 
     fn properties(&self) -> Properties {
         let cost = if has_sql(self) { Cost::Sql } else { Cost::Values(self.operations.len()) };

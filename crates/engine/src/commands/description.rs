@@ -1,6 +1,7 @@
 //! What every command must say about itself.
 
 use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::reply;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{CallRequest, Cause, RequestId, SqlDatabase};
 use cirrus_proto::{CATALOG_SHARD, Failure};
@@ -26,6 +27,10 @@ pub trait Description {
     /// # Errors
     /// The first error of `require`.
     fn rights(&self, require: Require<'_>) -> Result<(), Failure>;
+
+    /// Removes from a reply what it shows of keys that the caller may not read. Most commands need nothing here, since their
+    /// [`rights`](Self::rights) include reading whatever they show.
+    fn redact(&self, _reply: &mut reply::Kind, _may_read: MayRead<'_>) {}
 
     /// Returns the id under which the reply is stored.
     fn request_id(&self) -> Option<&RequestId>;
@@ -168,6 +173,9 @@ pub enum Right<'a> {
 
 /// Decides about one right.
 pub type Require<'r> = &'r mut dyn FnMut(Right<'_>) -> Result<(), Failure>;
+
+/// Says whether the caller may read a key.
+pub type MayRead<'r> = &'r dyn Fn(&[u8]) -> bool;
 
 /// What a client would need to send a command of the nodes.
 pub(super) const INTERNAL: Right<'static> = Right::Internal("a command of the cluster itself");

@@ -1,5 +1,6 @@
 //! Describes and evaluates the commands that use a single key.
 
+use cirrus_proto::internal::v1::reply;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::write_condition::Kind;
 use cirrus_proto::v1::{
@@ -8,7 +9,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Reason};
 
-use super::description::{Cost, Description, Properties, Require, Right, Shards, Space, has_request_id};
+use super::description::{Cost, Description, MayRead, Properties, Require, Right, Shards, Space, has_request_id};
 use super::scope::Scope;
 use crate::state::bounds::{check_key, check_value};
 use crate::{Transaction, Value, parse_integer};
@@ -37,6 +38,12 @@ impl Description for PutRequest {
 
 impl Description for DeleteRequest {
     has_request_id!(Delete);
+
+    fn redact(&self, reply: &mut reply::Kind, may_read: MayRead<'_>) {
+        if let reply::Kind::Delete(response) = reply {
+            redact_delete(self, response, may_read);
+        }
+    }
 
     fn properties(&self) -> Properties {
         Properties::new(Cause::Delete, Shards::Data, Cost::Small, Space::NotNeeded)
@@ -76,6 +83,13 @@ impl Description for IncrementRequest {
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
         require_write(&self.key, true, require)
+    }
+}
+
+/// Whoever may not read the key learns only that it has no value now.
+pub(super) fn redact_delete(request: &DeleteRequest, response: &mut DeleteResponse, may_read: MayRead<'_>) {
+    if !may_read(&request.key) {
+        *response = DeleteResponse { deleted: true, version: 0 };
     }
 }
 

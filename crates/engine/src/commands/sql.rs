@@ -63,7 +63,8 @@ impl Description for SqlRemove {
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        require(Right::WriteDatabase(self.scope().databases().next()))
+        // The answer shows whether the database existed.
+        require_both(self.scope().databases().next(), require)
     }
 }
 
@@ -84,7 +85,8 @@ impl Description for SqlImport {
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        require(Right::WriteDatabase(self.database.as_ref()))
+        // The answer shows whether the database existed.
+        require_both(self.database.as_ref(), require)
     }
 }
 

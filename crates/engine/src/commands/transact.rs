@@ -5,6 +5,7 @@
 
 use std::cmp::Ordering;
 
+use cirrus_proto::internal::v1::reply;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::compare::{Operator, Target};
 use cirrus_proto::v1::transact_operation::Operation;
@@ -13,7 +14,7 @@ use cirrus_proto::v1::{Cause, Compare, TransactOperation, TransactRequest, Trans
 use cirrus_proto::{Failure, Reason};
 
 use super::batch::{at_operation, bytes_at_least, check_count, check_nested};
-use super::description::{Cost, Description, Properties, Require, Right, Shards, Space, has_request_id};
+use super::description::{Cost, Description, MayRead, Properties, Require, Right, Shards, Space, has_request_id};
 use super::scope::Scope;
 use super::single_key;
 use crate::Transaction;
@@ -21,6 +22,18 @@ use crate::state::bounds::{check_key, check_value, check_write_set};
 
 impl Description for TransactRequest {
     has_request_id!(Transact);
+
+    fn redact(&self, reply: &mut reply::Kind, may_read: MayRead<'_>) {
+        let reply::Kind::Transact(response) = reply else { return };
+        let operations = if response.succeeded { &self.success } else { &self.failure };
+        for (one, result) in operations.iter().zip(&mut response.results) {
+            if let (Some(Operation::Delete(delete)), Some(OneResult::Delete(response))) =
+                (&one.operation, &mut result.result)
+            {
+                single_key::redact_delete(delete, response, may_read);
+            }
+        }
+    }
 
     fn properties(&self) -> Properties {
         let values = self.compare.len() + self.success.len().max(self.failure.len());

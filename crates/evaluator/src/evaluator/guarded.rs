@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cirrus_access::needs;
+use cirrus_access::{Action, Resource, needs};
 use cirrus_engine::{Cost, Transaction, describe};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::Command;
@@ -29,7 +29,7 @@ impl ShardEvaluator {
         let Some(caller) = &command.caller else { return self.run_unguarded(command, transaction, thread) };
         self.rights.check_quietly(&policy, caller, |check| needs::of_command(command, check))?;
         let (claim, before) = (Claim::of_command(command), transaction.savepoint());
-        let evaluated = if runs_code(command) {
+        let mut evaluated = if runs_code(command) {
             let shares = self.shares.clone();
             shares.check_debt(claim)?;
             shares.measure(claim, || self.run_unguarded(command, transaction, thread))?
@@ -40,6 +40,9 @@ impl ShardEvaluator {
             self.stored.count(self.shard_id, &policy, transaction, before)?;
         }
         self.shares.charge_bytes(claim, transaction.write_set_bytes(), true);
+        if let Some(reply) = &mut evaluated.reply.kind {
+            describe(command).redact(reply, &|key| policy.decide(caller, Action::Read, &Resource::Key(key)).allowed);
+        }
         Ok(evaluated)
     }
 }
