@@ -4,11 +4,12 @@
 mod shard;
 
 use cirrus_engine::describe;
+use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Caller, Command};
+use cirrus_proto::internal::v1::{Caller, Command, Table};
 use cirrus_proto::v1::transact_operation::Operation;
 use cirrus_proto::v1::{
-    BatchRequest, IncrementRequest, TransactOperation, TransactRequest, WriteOperation, write_operation,
+    BatchRequest, GetRequest, IncrementRequest, TransactOperation, TransactRequest, WriteOperation, write_operation,
 };
 use shard::{Shard, delete, increment, put, request_id};
 
@@ -57,4 +58,45 @@ fn a_delete_shows_nothing_of_a_key_that_its_caller_may_not_read() {
             assert_eq!(with_value != without, may_read, "{command:?}");
         }
     }
+}
+
+fn get(key: &'static str) -> Operation {
+    Operation::Get(GetRequest { key: key.into(), ..GetRequest::default() })
+}
+
+#[test]
+fn nothing_is_stored_for_a_transaction_that_cannot_write() {
+    let mut shard = Shard::new();
+    shard.run(Kind::Transact(TransactRequest { request_id: request_id("c", 1, 0), ..transact([get("k")]) })).unwrap();
+    assert_eq!(shard.effects, []);
+}
+
+#[test]
+fn a_users_large_replies_are_bounded_and_no_request_runs_twice() {
+    let mut shard = Shard::new();
+    shard.limits.call_reply_bytes = 10_000;
+    let request = |user, client: &str, sequence| {
+        let operations = [get(user), Operation::Increment(increment(&format!("{{{user}}}.n"), 1))];
+        Kind::Transact(TransactRequest { request_id: request_id(client, sequence, sequence), ..transact(operations) })
+    };
+    for user in ["ada", "bob"] {
+        shard.run(Kind::Put(put(user, &"v".repeat(9000)))).unwrap();
+    }
+    let (bobs, adas) = (shard.run(request("bob", "b", 1)), shard.run(request("ada", "first", 1)));
+    for sequence in 1..20 {
+        shard.run(request("ada", "acknowledges", sequence)).unwrap();
+    }
+    assert_eq!(shard.run(request("ada", "first", 1)), adas, "acknowledged replies take no room");
+
+    let replies: Vec<_> = (0..50).map(|client| shard.run(request("ada", &client.to_string(), 1))).collect();
+    let stored: usize = shard.view.table(Table::Sessions).values().map(|value| value.len()).sum();
+    assert!(stored < 55_000, "{stored} bytes");
+    assert_eq!(shard.run(request("ada", "49", 1)), replies[49]);
+    assert_eq!(shard.run(request("bob", "b", 1)), bobs);
+    assert_eq!(shard.reason(request("ada", "0", 1)), Reason::RequestIdExpired);
+    assert_eq!(shard.text("{ada}.n").unwrap(), "70");
+
+    shard.now_ms += 2 * shard.limits.session_idle_ms;
+    while shard.sweep(7).more {}
+    assert_eq!(shard.view.count(Table::Sessions), 0);
 }

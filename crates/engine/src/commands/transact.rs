@@ -5,23 +5,33 @@
 
 use std::cmp::Ordering;
 
+use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::reply;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::compare::{Operator, Target};
 use cirrus_proto::v1::transact_operation::Operation;
 use cirrus_proto::v1::transact_result::Result as OneResult;
-use cirrus_proto::v1::{Cause, Compare, TransactOperation, TransactRequest, TransactResponse, TransactResult};
+use cirrus_proto::v1::{
+    Cause, Compare, RequestId, TransactOperation, TransactRequest, TransactResponse, TransactResult,
+};
 use cirrus_proto::{Failure, Reason};
 
 use super::batch::{at_operation, bytes_at_least, check_count, check_nested};
-use super::description::{Cost, Description, MayRead, Properties, Require, Right, Shards, Space, has_request_id};
+use super::description::{Cost, Description, MayRead, Properties, Require, Right, Shards, Space};
 use super::scope::Scope;
 use super::single_key;
 use crate::Transaction;
 use crate::state::bounds::{check_key, check_value, check_write_set};
 
 impl Description for TransactRequest {
-    has_request_id!(Transact);
+    /// A transaction that cannot write is safe to repeat, so nothing is stored for it.
+    fn request_id(&self) -> Option<&RequestId> {
+        self.request_id.as_ref().filter(|_| may_write(self))
+    }
+
+    fn without_request_id(&self) -> Option<Kind> {
+        Some(Kind::Transact(TransactRequest { request_id: None, ..self.clone() }))
+    }
 
     fn redact(&self, reply: &mut reply::Kind, may_read: MayRead<'_>) {
         let reply::Kind::Transact(response) = reply else { return };
@@ -37,7 +47,8 @@ impl Description for TransactRequest {
 
     fn properties(&self) -> Properties {
         let values = self.compare.len() + self.success.len().max(self.failure.len());
-        Properties::new(Cause::Transact, Shards::Data, Cost::Values(values), Space::Needed)
+        let space = if may_write(self) { Space::Needed } else { Space::NotNeeded };
+        Properties::new(Cause::Transact, Shards::Data, Cost::Values(values), space)
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -75,6 +86,10 @@ impl Description for TransactRequest {
             },
         )
     }
+}
+
+fn may_write(request: &TransactRequest) -> bool {
+    request.success.iter().chain(&request.failure).any(|one| !matches!(one.operation, Some(Operation::Get(_))))
 }
 
 /// Checks an operation, and returns the minimum number of bytes that it writes.

@@ -6,6 +6,8 @@ use cirrus_proto::Failure;
 const SESSION: u8 = 1;
 const REPLY: u8 = 2;
 const IDLE: u8 = 3;
+const LIST: u8 = 4;
+const IDLE_LIST: u8 = 5;
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -51,6 +53,15 @@ pub(super) fn decode_idle_key(key: &[u8]) -> Result<(u64, &[u8]), Failure> {
         Some(([IDLE, minute @ ..], client_id)) => Ok((u64::from_be_bytes(*minute), client_id)),
         _ => Err(Failure::internal(format!("a session idle key of {} bytes does not decode", key.len()))),
     }
+}
+
+/// Returns the key of a user's list of large replies.
+pub(super) fn list_key(user_hash: &[u8]) -> Bytes {
+    [&[LIST][..], user_hash].concat().into()
+}
+
+pub(super) fn idle_list_key(minute: u64, user_hash: &[u8]) -> Bytes {
+    [&[IDLE_LIST][..], &minute.to_be_bytes(), user_hash].concat().into()
 }
 
 fn client_key(kind: u8, client_id: &[u8], more_bytes: usize) -> BytesMut {

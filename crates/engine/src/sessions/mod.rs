@@ -21,9 +21,9 @@
 //!    minute changed. All of this takes one read and three writes (five if the minute changed).
 //!
 //! Invariants:
-//! - `kept_sequences` is ascending, and contains exactly the sequences whose replies are stored, or were dropped by an erasure or a
-//!   restore.
-//! - A sequence is evaluated only if it is neither kept nor below `acknowledged_below`. A reply is removed only if its sequence is below
+//! - `kept_sequences` is ascending, and contains exactly the sequences whose replies are stored, or were dropped by an erasure, by a
+//!   restore, or to bound a user's large replies (`large_replies`).
+//! - A sequence is evaluated only if it is neither kept nor below `acknowledged_below`. A sequence stops being kept only if it is below
 //!   `acknowledged_below`, or together with the whole session. Therefore no sequence is evaluated twice while the session exists.
 //! - A session keeps at most [`Limits::session_replies`](cirrus_proto::limits::Limits::session_replies) unacknowledged replies. Each
 //!   request removes at most 16 acknowledged ones.
@@ -42,6 +42,7 @@
 //! **A repeated reply may depend on a proposal that is still in flight**: send it only after everything that the transaction read is
 //! committed.
 
+mod large_replies;
 mod layout;
 mod merge;
 
@@ -137,6 +138,11 @@ pub fn remember(tx: &mut Transaction<'_>, command: &Command, reply: &Reply) -> R
     let kept =
         StoredReply { fingerprint: Bytes::copy_from_slice(&admitted.fingerprint), reply: reply.encode_to_vec().into() };
     put(tx, layout::reply_key(client_id, id.sequence), &kept);
+    if kept.reply.len() >= large_replies::LARGE_FROM_BYTES {
+        let key = |sequence| layout::reply_key(client_id, sequence);
+        let (user, acknowledged) = (describe(command).scope().user(), (key(0), key(session.acknowledged_below)));
+        large_replies::add(tx, user, (key(id.sequence), kept.reply.len()), acknowledged)?;
+    }
     put(tx, layout::session_key(client_id), &session);
     let minute = layout::minute(now_ms);
     if last_used_minute != Some(minute) {
@@ -170,7 +176,7 @@ pub(crate) fn sweep(tx: &mut Transaction<'_>, budget: &mut Budget) -> Result<boo
         remove(tx, index_key);
         budget.spend();
     }
-    Ok(false)
+    large_replies::sweep(tx, budget, first_busy_minute)
 }
 
 /// Checks that the id is well formed. Fails with `INVALID_FIELD`.
@@ -289,7 +295,10 @@ fn session_id(command: &Command, id: &RequestId) -> Bytes {
 
 fn repeat(tx: &Transaction<'_>, client_id: &[u8], id: &RequestId, fingerprint: &[u8; 32]) -> Result<Reply, Failure> {
     let Some(stored) = tx.read(Table::Sessions, &layout::reply_key(client_id, id.sequence))? else {
-        let text = format!("sequence {} took effect, but an erasure or a restore has dropped its reply", id.sequence);
+        let text = format!(
+            "sequence {} took effect, but its reply was dropped: by an erasure or a restore, or because it was large",
+            id.sequence
+        );
         return Err(Failure::new(Reason::RequestIdExpired, text));
     };
     let corrupt = |error| Failure::internal(format!("a kept reply: {error}"));
