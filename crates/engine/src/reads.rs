@@ -19,6 +19,9 @@ use crate::{ExpiryCheck, ShardHead, View};
 /// Maximum number of keys that one page skips because they have expired or belong to other slots.
 const SKIPPED_KEYS_MAX: usize = 10_000;
 
+/// A page ends once it has looked at this many bytes, even if it returns none of them.
+const VISITED_BYTES_MAX: usize = 16 << 20;
+
 /// Returns the value of a key. Fails with `KEY_EMPTY` or `KEY_TOO_LARGE`.
 pub fn get(
     view: &dyn View,
@@ -48,7 +51,7 @@ pub fn get(
 ///
 /// The page ends before the pair that would exceed `max_pairs`, or `max_bytes` of keys and values. If one of these limits is 0 or above the
 /// node's own limit, the node's limit applies. `next_start` is then the page's last key followed by a zero byte. A page also ends after it
-/// has skipped many keys, and only then can it be empty although it has a `next_start`.
+/// has skipped many keys or looked at many bytes, and only then can it be empty although it has a `next_start`.
 ///
 /// `view` must be a snapshot, so that the clock and the pairs match.
 pub fn shard_scan(
@@ -66,9 +69,14 @@ pub fn shard_scan(
         bytes_left: at_most(request.max_bytes, limits.scan_page_bytes),
         skips_left: SKIPPED_KEYS_MAX,
     };
-    let mut failed = None;
+    let (mut failed, mut visited_bytes) = (None, 0);
     let end = (!request.end.is_empty()).then_some(&request.end[..]);
     view.scan(Table::Data, &request.start, end, &mut |key, stored| {
+        if visited_bytes >= VISITED_BYTES_MAX {
+            page.result.next_start = Bytes::copy_from_slice(key);
+            return ControlFlow::Break(());
+        }
+        visited_bytes += stored.len();
         if request.slots.is_some_and(|slots| !slots.has_key(key)) {
             return page.skip(key);
         }

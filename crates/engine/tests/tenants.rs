@@ -3,13 +3,15 @@
 
 mod shard;
 
-use cirrus_engine::describe;
+use cirrus_engine::{ExpiryCheck, describe, shard_scan};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Caller, Command, Table};
+use cirrus_proto::internal::v1::{Caller, Command, ShardScan, Table};
+use cirrus_proto::v1::compare::{Operator, Target};
 use cirrus_proto::v1::transact_operation::Operation;
 use cirrus_proto::v1::{
-    BatchRequest, GetRequest, IncrementRequest, TransactOperation, TransactRequest, WriteOperation, write_operation,
+    BatchRequest, Compare, GetRequest, IncrementRequest, TransactOperation, TransactRequest, WriteOperation,
+    write_operation,
 };
 use shard::{Shard, delete, increment, put, request_id};
 
@@ -99,4 +101,29 @@ fn a_users_large_replies_are_bounded_and_no_request_runs_twice() {
     shard.now_ms += 2 * shard.limits.session_idle_ms;
     while shard.sweep(7).more {}
     assert_eq!(shard.view.count(Table::Sessions), 0);
+}
+
+#[test]
+fn all_bytes_that_a_request_reads_count() {
+    let mut shard = Shard::new();
+    let large = "v".repeat(1 << 20);
+    for key in 0..20 {
+        shard.run(Kind::Put(put(&key.to_string(), &large))).unwrap();
+    }
+    let compare = Compare { key: "0".into(), operator: Operator::Greater.into(), target: Some(Target::Version(0)) };
+    let comparisons = |count| Kind::Transact(TransactRequest { compare: vec![compare.clone(); count], ..transact([]) });
+    shard.run(comparisons(60)).unwrap();
+    assert_eq!(shard.reason(comparisons(4096)), Reason::ResultTooLarge);
+
+    let scan = ShardScan { keys_only: true, ..ShardScan::default() };
+    let page = shard_scan(&shard.view, &ExpiryCheck::at(0), &scan, &shard.limits).unwrap();
+    let scan = ShardScan { start: page.next_start, ..scan };
+    let rest = shard_scan(&shard.view, &ExpiryCheck::at(0), &scan, &shard.limits).unwrap();
+    assert_eq!((page.pairs.len(), rest.pairs.len()), (16, 4));
+
+    shard.limits.write_set_bytes = 1 << 16;
+    let deletion =
+        |key: i32| WriteOperation { operation: Some(write_operation::Operation::Delete(delete(&key.to_string()))) };
+    let batch = BatchRequest { operations: (0..20).map(deletion).collect(), request_id: None };
+    assert_eq!(shard.reason(Kind::Batch(batch)), Reason::ResultTooLarge);
 }

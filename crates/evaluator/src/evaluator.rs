@@ -24,6 +24,10 @@ use crate::databases::{Owner, Schemas, SqlCommands};
 use crate::rights::Rights;
 use crate::shares::{Shares, StoredBytes};
 
+/// A batch or a transaction leaves the runtime's thread if it has more values than this, or once it has read more bytes than this.
+const SHARED_VALUES_MAX: usize = 512;
+const SHARED_READ_BYTES_MAX: usize = 1 << 20;
+
 /// One shard's evaluator. It owns the shard's Luau VMs and open SQLite databases.
 pub(crate) struct ShardEvaluator {
     shard_id: u32,
@@ -180,7 +184,8 @@ impl Evaluator for ShardEvaluator {
         thread: ThreadKind,
     ) -> Result<Evaluated, Stopped> {
         let description = describe(command);
-        if !description.properties().shards.include(self.shard_id) {
+        let properties = description.properties();
+        if !properties.shards.include(self.shard_id) {
             return Err(Failure::internal(format!("shard {} does not evaluate this command", self.shard_id)).into());
         }
         // After a restore, a request with an id gets here even if its keys are in different shards, since it may be a retry. A shard that
@@ -193,10 +198,20 @@ impl Evaluator for ShardEvaluator {
         }
         // These commands bring the rights and the keys, so they cannot wait for them.
         let is_upkeep = self.shard_id == CATALOG_SHARD || matches!(command.kind, Some(Kind::RequireCatalog(_)));
-        match is_upkeep && command.caller.is_none() {
+        let must_be_brief = thread == ThreadKind::Shared && matches!(properties.cost, Cost::Values(_));
+        if must_be_brief {
+            transaction.limit_reads(SHARED_READ_BYTES_MAX);
+        }
+        let outcome = match is_upkeep && command.caller.is_none() {
             true => self.run_unguarded(command, transaction, thread),
             false => self.run_guarded(command, transaction, thread),
+        };
+        let was_cut_short =
+            |stopped: &Stopped| matches!(stopped, Stopped::Failed(failure) if failure.reason == Reason::ResultTooLarge);
+        if must_be_brief && outcome.as_ref().is_err_and(was_cut_short) {
+            return Err(Stopped::NeedsOwnThread);
         }
+        outcome
     }
 
     fn sealed_for<'a>(&self, command: &'a Command, effect: &'a pb::Effect) -> Option<Cow<'a, [u8]>> {
@@ -205,7 +220,8 @@ impl Evaluator for ShardEvaluator {
 
     fn may_run_long(&self, command: &Command) -> bool {
         match describe(command).properties().cost {
-            Cost::Small | Cost::Values(_) => false,
+            Cost::Small => false,
+            Cost::Values(count) => count > SHARED_VALUES_MAX,
             Cost::Procedure => !matches!(&command.kind, Some(Kind::Call(request)) if self.calls.is_quick(request)),
             Cost::Sql | Cost::Long => true,
         }

@@ -120,6 +120,7 @@ pub fn evaluate_batch(
     let mut results = Vec::with_capacity(request.operations.len());
     for (index, operation) in request.operations.iter().enumerate() {
         let at_index = |failure| at_operation("operations", index, failure);
+        tx.check_reads().map_err(at_index)?;
         let result = match &operation.operation {
             Some(Operation::Put(put)) => {
                 let response = single_key::put(put, tx).map_err(at_index)?;

@@ -135,6 +135,7 @@ pub(crate) fn transact(request: &TransactRequest, tx: &mut Transaction<'_>) -> R
 }
 
 fn compare_holds(compare: &Compare, tx: &Transaction<'_>) -> Result<bool, Failure> {
+    tx.check_reads()?;
     let found = tx.get(&compare.key)?;
     let ordering = match (&compare.target, &found) {
         (Some(Target::Version(version)), found) => found.as_ref().map_or(0, |value| value.version).cmp(version),
@@ -152,6 +153,7 @@ fn compare_holds(compare: &Compare, tx: &Transaction<'_>) -> Result<bool, Failur
 }
 
 fn run(operation: &TransactOperation, tx: &mut Transaction<'_>, read_bytes: &mut usize) -> Result<OneResult, Failure> {
+    tx.check_reads()?;
     Ok(match &operation.operation {
         Some(Operation::Get(get)) => {
             let response = single_key::get_response(tx.get(&get.key)?);

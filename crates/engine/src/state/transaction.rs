@@ -1,5 +1,6 @@
 //! A transaction: the reads and writes of one command.
 
+use std::cell::Cell;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -12,6 +13,9 @@ use crate::state::encoding::{decode_header, decode_value, encode_value, expiry_k
 use crate::state::view::WithErased;
 use crate::state::write_set::WriteSet;
 use crate::{ExpiryCheck, ShardHead, View, Visit};
+
+/// A batch or a transaction may read this many times as much as it may write.
+const READ_PER_WRITTEN_BYTE: usize = 16;
 
 /// A value with its metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,6 +54,9 @@ pub struct Transaction<'v> {
     limits: Limits,
     writes: WriteSet,
     read_only: bool,
+    /// The total size of the values that were looked up.
+    read_bytes: Cell<usize>,
+    read_bytes_max: usize,
     /// The request that [`crate::sessions::admit`] found to be new, for [`crate::sessions::remember`].
     admitted: Option<Admitted>,
 }
@@ -80,6 +87,8 @@ impl<'v> Transaction<'v> {
             limits: *limits,
             writes: WriteSet::default(),
             read_only: false,
+            read_bytes: Cell::new(0),
+            read_bytes_max: limits.write_set_bytes.saturating_mul(READ_PER_WRITTEN_BYTE),
             admitted: None,
         }
     }
@@ -117,6 +126,26 @@ impl<'v> Transaction<'v> {
     /// Returns the total size of the keys and values in the write set, in bytes.
     pub fn write_set_bytes(&self) -> usize {
         self.writes.bytes()
+    }
+
+    /// Returns the total size of the values that were looked up so far, for whatever purpose, in bytes. A rollback does not lower it.
+    #[inline]
+    pub fn read_bytes(&self) -> usize {
+        self.read_bytes.get()
+    }
+
+    /// Lowers the number of bytes that a batch or a transaction may read before it fails with `RESULT_TOO_LARGE`.
+    pub fn limit_reads(&mut self, bytes: usize) {
+        self.read_bytes_max = self.read_bytes_max.min(bytes);
+    }
+
+    /// Fails once too much was read. A request of a few bytes can name one large value thousands of times.
+    pub(crate) fn check_reads(&self) -> Result<(), Failure> {
+        let (actual, limit) = (self.read_bytes(), self.read_bytes_max);
+        if actual > limit {
+            return Err(Failure::too_large(Reason::ResultTooLarge, "what the request reads", actual, limit));
+        }
+        Ok(())
     }
 
     /// Makes later calls in this shard wait until their node's replica of the catalog has applied its log up to this index.
@@ -253,7 +282,9 @@ impl<'v> Transaction<'v> {
 
     /// Returns the key's value even if it has expired.
     pub(crate) fn stored(&self, key: &[u8]) -> Result<Option<Value>, Failure> {
-        self.read(Table::Data, key)?.map(decode_value).transpose()
+        let stored = self.read(Table::Data, key)?;
+        self.read_bytes.set(self.read_bytes.get() + stored.as_ref().map_or(0, Bytes::len));
+        stored.map(decode_value).transpose()
     }
 
     pub(crate) fn is_live(&self, value: &Value) -> bool {

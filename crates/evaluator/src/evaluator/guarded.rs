@@ -29,12 +29,14 @@ impl ShardEvaluator {
         let Some(caller) = &command.caller else { return self.run_unguarded(command, transaction, thread) };
         self.rights.check_quietly(&policy, caller, |check| needs::of_command(command, check))?;
         let (claim, before) = (Claim::of_command(command), transaction.savepoint());
-        let mut evaluated = if runs_code(command) {
+        let mut evaluated = if is_measured(command, thread) {
             let shares = self.shares.clone();
             shares.check_debt(claim)?;
             shares.measure(claim, || self.run_unguarded(command, transaction, thread))?
         } else {
-            self.run_unguarded(command, transaction, thread)?
+            let outcome = self.run_unguarded(command, transaction, thread);
+            self.shares.charge_bytes(claim, transaction.read_bytes(), false);
+            outcome?
         };
         if policy.has_byte_quotas() {
             self.stored.count(self.shard_id, &policy, transaction, before)?;
@@ -47,9 +49,11 @@ impl ShardEvaluator {
     }
 }
 
-fn runs_code(command: &Command) -> bool {
+/// Whether a command is charged its processor time. The others are so brief that measuring would cost too much.
+fn is_measured(command: &Command, thread: ThreadKind) -> bool {
     match describe(command).properties().cost {
         Cost::Procedure | Cost::Sql => true,
-        Cost::Small | Cost::Values(_) | Cost::Long => false,
+        Cost::Values(_) => thread == ThreadKind::Own,
+        Cost::Small | Cost::Long => false,
     }
 }

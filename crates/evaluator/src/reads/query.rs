@@ -120,7 +120,15 @@ impl Reader {
         }
         let user = Claim::of_query(query).user();
         let (shard_id, query, limits) = (shard.id(), query.clone(), self.limits);
-        let read = move |(): &mut (), view: &SnapshotView<'_>| Ok(read(shard_id, view, &query, &limits));
+        // A scan may read far more than it returns, so the size of its answer does not pay for it.
+        let shares = matches!(query.kind, Some(Kind::Scan(_))).then(|| self.shares.clone());
+        let read = move |(): &mut (), view: &SnapshotView<'_>| {
+            let read = || read(shard_id, view, &query, &limits);
+            Ok(match &shares {
+                Some(shares) => shares.measure(Claim::of_query(&query), read),
+                None => read(),
+            })
+        };
         self.disk.run(shard, user, deadline, || Ok(()), read).await
     }
 }
