@@ -9,6 +9,9 @@ use serde_json::{Map, Value, json};
 use crate::arguments::Format;
 use crate::output;
 
+/// A command's exit code, or the failure to report.
+pub(crate) type Outcome = Result<ExitCode, CommandError>;
+
 /// Why a command failed.
 #[derive(Debug)]
 pub(crate) struct CommandError {
@@ -30,7 +33,7 @@ pub(crate) struct CommandError {
 const LOCAL: &str = "LOCAL";
 
 /// The exit code for errors. Negative answers, for example that a condition did not hold, have exit code 1.
-const TROUBLE: u8 = 2;
+const EXIT_ERROR: u8 = 2;
 
 impl CommandError {
     pub(crate) fn local(message: impl Into<String>) -> Self {
@@ -90,7 +93,7 @@ impl CommandError {
                 Format::Json => writeln!(stderr, "{}", self.for_programs()),
             };
         }
-        if self.answer { ExitCode::FAILURE } else { ExitCode::from(TROUBLE) }
+        if self.answer { ExitCode::FAILURE } else { ExitCode::from(EXIT_ERROR) }
     }
 
     pub(crate) fn for_people(&self, coloured: bool) -> String {
@@ -194,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn local_trouble_has_no_reason_for_people() {
+    fn a_local_error_has_no_reason_for_people() {
         assert_eq!(CommandError::local("no such file").for_people(false), "error: no such file");
         assert!(CommandError::from(io::Error::from(io::ErrorKind::BrokenPipe)).reader_gone);
     }

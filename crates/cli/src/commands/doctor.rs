@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use cirrus_server::doctor::{Finding, examine};
 use serde_json::json;
 
-use super::Outcome;
 use crate::arguments::Format;
+use crate::failure::Outcome;
 use crate::output;
 
 pub(super) fn run(format: Format, directory: &Path) -> Outcome {

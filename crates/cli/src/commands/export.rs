@@ -13,10 +13,9 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
 use serde::Serialize;
 
-use super::Outcome;
 use crate::arguments::Global;
 use crate::export_format::{FORMAT, Line, Migration, Pin, Text};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
 use crate::output;
 

@@ -7,9 +7,8 @@ use cirrus_server::ServerConfig;
 use clap::CommandFactory as _;
 use clap_complete::Shell;
 
-use super::Outcome;
 use crate::arguments::Cli;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 /// Prints a configuration file that explains every setting.

@@ -1,48 +1,30 @@
-//! One module for each command.
+//! One module for each command, or for each family of commands.
 
 mod backup;
-mod call;
 mod cluster;
-mod delete;
-mod deploy;
 mod dev;
 mod doctor;
 mod export;
-mod get;
 mod history;
 pub(crate) mod import;
-mod increment;
-mod limits;
-mod lint;
-mod logs;
+mod keys;
 mod manual;
-mod new;
 mod procedures;
-mod put;
 mod recover;
-mod running;
-mod scan;
-mod schedules;
 mod security;
 mod serve;
 mod signals;
 mod sql;
 mod status;
-mod test;
 mod upgrade;
-mod verify;
-mod versions;
+mod version;
 
 use std::process::ExitCode;
 
 use tokio::runtime::Builder;
 
 use crate::arguments::{Cli, Command, Format};
-use crate::failure::CommandError;
-use crate::version;
-
-/// A command's exit code, or the failure to report.
-pub(crate) type Outcome = Result<ExitCode, CommandError>;
+use crate::failure::Outcome;
 
 /// Runs a command on a runtime with as many threads as the command needs.
 pub(crate) fn run(cli: Cli) -> Outcome {
@@ -62,11 +44,11 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::Recover { lost, accept_data_loss } => on_one_thread(recover::run(&global, lost, accept_data_loss)),
         Command::Watch(args) => on_one_thread(history::watch::run(&global, args)),
         Command::Export => on_one_thread(export::run(&global)),
-        Command::Get(args) => on_one_thread(get::run(&global, args)),
-        Command::Put(args) => on_one_thread(put::run(&global, args)),
-        Command::Delete(args) => on_one_thread(delete::run(&global, args)),
-        Command::Incr(args) => on_one_thread(increment::run(&global, args)),
-        Command::Scan(args) => on_one_thread(scan::run(&global, args)),
+        Command::Get(args) => on_one_thread(keys::get::run(&global, args)),
+        Command::Put(args) => on_one_thread(keys::put::run(&global, args)),
+        Command::Delete(args) => on_one_thread(keys::delete::run(&global, args)),
+        Command::Incr(args) => on_one_thread(keys::increment::run(&global, args)),
+        Command::Scan(args) => on_one_thread(keys::scan::run(&global, args)),
         Command::Import(command) => on_one_thread(import::run(&global, command)),
         Command::Proc(command) => on_one_thread(procedures::run(&global, command)),
         Command::Sql(command) => on_one_thread(sql::run(&global, command)),

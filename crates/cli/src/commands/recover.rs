@@ -6,8 +6,8 @@ use std::time::Duration;
 use cirrus_client::v1::{RecoverRequest, RecoverResponse, ShardRecovery};
 use serde_json::{Value, json};
 
-use super::Outcome;
 use crate::arguments::{Format, Global};
+use crate::failure::Outcome;
 use crate::output::{self, time_with_ms};
 
 /// A recovery waits for several elections.

@@ -8,10 +8,9 @@ use cirrus_server::{Flags, ServerConfig};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
-use super::Outcome;
 use super::signals::StopSignals;
 use crate::arguments::ServeArgs;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::idle_polling;
 use crate::scheduling::{processors, set_policy, worker_threads};
 

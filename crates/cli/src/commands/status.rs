@@ -8,9 +8,8 @@ use cirrus_client::v1::{NodeStatus, ShardStatus, StatusResponse, StatusScope};
 use cirrus_client::{Client, ClientError};
 use cirrus_proto::status::to_json;
 
-use super::Outcome;
 use crate::arguments::{Format, Global};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output::{self, size};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);

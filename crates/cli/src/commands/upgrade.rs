@@ -8,9 +8,8 @@ use cirrus_proto::feature_level;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use super::Outcome;
 use crate::arguments::{Format, Global, UpgradeCommand};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output;
 use crate::version::VERSION;
 

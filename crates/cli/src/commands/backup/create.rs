@@ -8,8 +8,7 @@ use serde_json::json;
 
 use super::{conclude, object, progress_bar};
 use crate::arguments::{Format, Global};
-use crate::commands::Outcome;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output::{self, size, time_with_ms};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

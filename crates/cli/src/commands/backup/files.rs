@@ -7,8 +7,7 @@ use serde_json::{Value, json};
 
 use super::{conclude, object, progress_bar};
 use crate::arguments::{Format, Global};
-use crate::commands::Outcome;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output::{self, on_one_line, size, time_with_ms};
 
 pub(super) async fn list(global: &Global, url: &str) -> Outcome {

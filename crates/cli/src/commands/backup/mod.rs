@@ -11,9 +11,8 @@ use cirrus_client::v1::{Backup, BackupSchedule, CreateBackupRequest};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
-use super::Outcome;
 use crate::arguments::{BackupCommand, Format, Global};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 pub(super) async fn run(global: &Global, command: BackupCommand) -> Outcome {

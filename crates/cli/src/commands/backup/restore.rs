@@ -6,8 +6,7 @@ use cirrus_client::v1::restore_request::Until;
 use super::status::origin_object;
 use super::{conclude, progress_bar};
 use crate::arguments::{Global, RestoreArgs};
-use crate::commands::Outcome;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output::{on_one_line, time_with_ms};
 
 pub(crate) async fn run(global: &Global, args: RestoreArgs) -> Outcome {

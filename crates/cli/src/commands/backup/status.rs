@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{conclude, object};
 use crate::arguments::Global;
-use crate::commands::Outcome;
+use crate::failure::Outcome;
 use crate::output::{self, on_one_line, size, time, time_with_ms};
 
 pub(super) async fn run(global: &Global) -> Outcome {

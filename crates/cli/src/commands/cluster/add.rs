@@ -6,7 +6,7 @@ use cirrus_client::v1::{AddNodeRequest, AddNodeResponse, InviteNodeRequest, Node
 
 use super::plan::Change;
 use crate::arguments::{AddArgs, Format, Global};
-use crate::commands::Outcome;
+use crate::failure::Outcome;
 use crate::output;
 
 /// The distance between a node's default ports for gRPC and HTTP.

@@ -4,6 +4,7 @@ mod add;
 mod plan;
 mod settings;
 mod split;
+mod verify;
 
 use std::process::ExitCode;
 
@@ -12,9 +13,9 @@ use cirrus_proto::routing::slot;
 use serde_json::{Value, json};
 
 use self::plan::Change;
-use super::{Outcome, status, verify};
+use super::status;
 use crate::arguments::{ChangeOptions, ClusterCommand, Format, Global};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {

@@ -11,8 +11,7 @@ use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
 use crate::arguments::{ChangeOptions, Format, Global};
-use crate::commands::Outcome;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -9,8 +9,7 @@ use cirrus_proto::settings::{ALL, Definition, find};
 use serde_json::{Map, Value, json};
 
 use crate::arguments::{Format, Global, SettingsCommand};
-use crate::commands::Outcome;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 pub(super) async fn run(global: &Global, command: Option<SettingsCommand>) -> Outcome {

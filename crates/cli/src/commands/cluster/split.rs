@@ -8,8 +8,7 @@ use serde_json::json;
 
 use super::plan;
 use crate::arguments::{Format, Global, SplitArgs};
-use crate::commands::Outcome;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 pub(super) async fn run(global: &Global, args: SplitArgs) -> Outcome {

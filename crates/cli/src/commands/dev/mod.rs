@@ -20,10 +20,9 @@ use serde_json::json;
 
 use self::layout::NodePlan;
 use self::processes::{Exit, Process, Processes};
-use super::Outcome;
 use super::signals::StopSignals;
 use crate::arguments::{DevArgs, Format};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output;
 use crate::scheduling::processors;
 

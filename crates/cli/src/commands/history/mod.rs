@@ -12,9 +12,8 @@ use cirrus_client::v1::follow_request::Start;
 use cirrus_client::v1::{Cause, Change, FollowRequest, RequestId, SqlDatabase};
 use cirrus_proto::change_json::change_to_json;
 
-use super::Outcome;
 use crate::arguments::{Format, Global, HistoryArgs};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes, cell, time_with_ms};
 
 const WHAT_A_USER_IS: &str = "(The user of the key {ada}.mail and of the database ada/notes is ada.)";

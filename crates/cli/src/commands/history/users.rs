@@ -14,8 +14,7 @@ use serde_json::{Map, Value, json};
 use super::first_changes::find_moments;
 use super::{WHAT_A_USER_IS, database_name, shell_words};
 use crate::arguments::{CopyOptions, ForkUserArgs, Format, Global, RestoreUserArgs};
-use crate::commands::Outcome;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
 use crate::output::{self, argument_bytes, cell, insert_bytes, shell_cell, time_with_ms};
 

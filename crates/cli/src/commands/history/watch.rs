@@ -9,9 +9,8 @@ use cirrus_proto::change_json::change_to_json;
 
 use super::{author, explain_beginning};
 use crate::arguments::{Format, Global, WatchArgs};
-use crate::commands::Outcome;
 use crate::commands::signals::StopSignals;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes, shell_cell, time_with_ms};
 
 pub(crate) async fn run(global: &Global, args: WatchArgs) -> Outcome {

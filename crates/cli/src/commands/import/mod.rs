@@ -35,9 +35,8 @@ use self::path_pattern::PathPattern;
 use self::source::Source;
 use self::tab_separated::TabSeparated;
 use self::tokyo_cabinet::TokyoCabinet;
-use super::Outcome;
 use crate::arguments::{Global, ImportCommand, KeyOptions};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 
 pub(super) async fn run(global: &Global, command: ImportCommand) -> Outcome {
     match command {

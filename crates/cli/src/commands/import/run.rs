@@ -8,9 +8,8 @@ use super::source::{Sink, Source, Stored};
 use super::summary::Summary;
 use super::windows::{self, Window};
 use crate::arguments::{Format, ImportOptions};
-use crate::commands::Outcome;
 use crate::commands::signals::StopSignals;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 
 pub(super) async fn run<S: Source>(
     format: Format,

@@ -12,8 +12,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::arguments::{Format, Global};
-use crate::commands::Outcome;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
 use crate::output::{self, on_one_line, time_with_ms};
 

@@ -13,8 +13,7 @@ use serde_json::{Value, json};
 
 use super::conclude;
 use crate::arguments::{CertCommand, Format, Global};
-use crate::commands::Outcome;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
 use crate::output::{self, on_one_line, time};
 

@@ -12,8 +12,7 @@ use serde_json::{Value, json};
 
 use super::conclude;
 use crate::arguments::{Global, KeyCommand};
-use crate::commands::Outcome;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes, cell, on_one_line, time};
 
 const COPY_AGAIN: &str =

@@ -13,8 +13,8 @@ use cirrus_client::v1::ChangeAccessRequest;
 use cirrus_client::v1::change_access_request::Change;
 use serde_json::{Value, json};
 
-use super::Outcome;
 use crate::arguments::{AuditCommand, Format, Global, NodeCommand, SecurityCommand};
+use crate::failure::Outcome;
 use crate::output;
 
 pub(crate) async fn run(global: &Global, command: SecurityCommand) -> Outcome {

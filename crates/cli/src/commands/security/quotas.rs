@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::{change, conclude};
 use crate::arguments::{Global, QuotaCommand};
-use crate::commands::Outcome;
+use crate::failure::Outcome;
 use crate::output::{self, argument_bytes, cell, insert_bytes};
 
 fn size(bytes: u64) -> String {

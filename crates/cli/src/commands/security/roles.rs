@@ -8,8 +8,7 @@ use serde_json::{Value, json};
 
 use super::{change, conclude};
 use crate::arguments::{AccountCommand, Global, RoleCommand};
-use crate::commands::Outcome;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 pub(super) async fn role(global: &Global, command: RoleCommand) -> Outcome {

@@ -10,8 +10,7 @@ use serde_json::json;
 
 use super::{change, conclude};
 use crate::arguments::{AuthCommand, Global, TokenArgs, TokenCommand};
-use crate::commands::Outcome;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes, on_one_line, time};
 
 /// No account's name is this long, and every token is longer.

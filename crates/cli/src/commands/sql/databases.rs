@@ -8,9 +8,8 @@ use cirrus_client::v1::{ReadConsistency, SqlDatabase, SqlDatabaseInfo, SqlExport
 use serde_json::{Map, Value, json};
 
 use crate::arguments::{Consistency, Format, Global};
-use crate::commands::Outcome;
 use crate::commands::export::file_and_migration;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output::{self, cell, insert_bytes, time};
 use crate::sqlite_file;
 

@@ -19,8 +19,8 @@ use cirrus_client::v1::{
     HistoryQueryRequest, Moment, SqlDatabase, SqlExecuteRequest, SqlQueryStreamRequest, SqlStatement,
 };
 
-use super::Outcome;
 use crate::arguments::{Global, SqlCommand};
+use crate::failure::Outcome;
 
 pub(super) async fn run(global: &Global, command: SqlCommand) -> Outcome {
     match command {

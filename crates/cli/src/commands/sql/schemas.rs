@@ -12,8 +12,7 @@ use serde_json::{Value, json};
 
 use super::{databases, input};
 use crate::arguments::{Format, Global, SchemaCommand};
-use crate::commands::Outcome;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output::{self, cell, time};
 use crate::schema_directory::{number, text};
 

@@ -13,9 +13,8 @@ use super::effect::{Effect, effect};
 use super::transactions::{Block, Transactions};
 use super::{dump, input, load, results, statement};
 use crate::arguments::{Format, Global};
-use crate::commands::Outcome;
 use crate::commands::export::file_and_migration;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 const HELP: &str = "\

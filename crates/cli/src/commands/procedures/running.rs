@@ -6,8 +6,8 @@ use cirrus_client::v1::{RunningCall, SuspendedProcedure};
 use comfy_table::Table;
 use serde_json::{Map, Value, json};
 
-use super::Outcome;
 use crate::arguments::{Format, Global};
+use crate::failure::Outcome;
 use crate::output::{self, cell, insert_bytes};
 
 pub(super) async fn list(global: &Global) -> Outcome {

@@ -15,9 +15,8 @@ use cirrus_proto::counted;
 use comfy_table::Table;
 use serde_json::{Map, Value, json};
 
-use super::Outcome;
 use crate::arguments::{CallArguments, Format, Global};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::json_arguments;
 use crate::output::{self, argument_bytes, cell, insert_bytes};
 

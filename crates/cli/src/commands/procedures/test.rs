@@ -7,9 +7,8 @@ use std::process::ExitCode;
 
 use cirrus_procedures::LibrarySources;
 
-use super::Outcome;
 use crate::arguments::{Format, Global, TestArguments};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::library_directory::LibraryDirectory;
 use crate::library_tests::{self, Progress, TestOptions};
 use crate::output::{self, at};

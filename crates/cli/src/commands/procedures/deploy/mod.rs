@@ -20,9 +20,9 @@ use cirrus_procedures::Warning;
 use serde_json::{Value, json};
 use similar::{ChangeTag, TextDiff};
 
-use super::{Outcome, lint};
+use super::lint;
 use crate::arguments::{DeployArguments, Format, Global};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::library_directory::LibraryDirectory;
 use crate::library_tests::{self, Progress, TestOptions, TestRun};
 use crate::output;
@@ -144,8 +144,8 @@ fn warnings(library: &Planned) -> Vec<Warning> {
 fn warn(plan: &[Planned]) {
     for library in plan {
         for Warning { line, column, code, message } in warnings(library) {
-            let place = lint::place(&library.name, line, column.unwrap_or(0));
-            output::explain(format!("warning: {place}: {code}: {message}"));
+            let location = lint::location(&library.name, line, column.unwrap_or(0));
+            output::explain(format!("warning: {location}: {code}: {message}"));
         }
     }
 }

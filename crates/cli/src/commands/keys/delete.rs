@@ -5,9 +5,9 @@ use std::process::ExitCode;
 use cirrus_client::v1::{DeleteRequest, WriteCondition, write_condition};
 use serde_json::json;
 
-use super::Outcome;
 use super::put::condition_failed;
 use crate::arguments::{DeleteArgs, Format, Global};
+use crate::failure::Outcome;
 use crate::output::{self, argument_bytes};
 
 /// Runs the command. Without a condition, deleting a missing key succeeds.

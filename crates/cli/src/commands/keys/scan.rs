@@ -8,8 +8,8 @@ use cirrus_client::raw::Pairs;
 use cirrus_client::v1::{KeyValuePair, ScanRequest};
 use futures::StreamExt as _;
 
-use super::Outcome;
 use crate::arguments::{Format, Global, ScanArgs};
+use crate::failure::Outcome;
 use crate::output::{self, argument_bytes, shell_cell};
 
 /// Maximum number of pairs whose columns are aligned together. The limit keeps long scans from using too much memory.

@@ -6,9 +6,9 @@ use cirrus_client::v1::{ActivateLibraryRequest, LibraryActivation, RollbackLibra
 use serde_json::{Value, json};
 use similar::TextDiff;
 
-use super::procedures::object;
-use super::{Outcome, limits};
+use super::{limits, object};
 use crate::arguments::{Author, Format, Global, LibraryName};
+use crate::failure::Outcome;
 use crate::output;
 
 pub(super) async fn list(global: &Global, name: String) -> Outcome {

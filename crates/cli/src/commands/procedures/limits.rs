@@ -6,8 +6,8 @@ use cirrus_client::v1::{LibraryLimits, SetLibraryLimitsRequest};
 use cirrus_proto::counted;
 use serde_json::{Value, json};
 
-use super::Outcome;
 use crate::arguments::{Author, Format, Global};
+use crate::failure::Outcome;
 use crate::output;
 
 /// Changes the given limits, or shows the current ones if none is given.

@@ -11,9 +11,8 @@ use cirrus_client::v1::{PutRequest, WriteCondition, write_condition};
 use cirrus_client::{ClientError, Failure};
 use serde_json::json;
 
-use super::Outcome;
 use crate::arguments::{Format, Global, PutArgs};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes};
 
 pub(crate) async fn run(global: &Global, args: PutArgs) -> Outcome {

@@ -13,10 +13,9 @@ use cirrus_proto::counted;
 use humantime::format_duration;
 use serde_json::{Map, Value, json};
 
-use super::Outcome;
 use super::call::{failure_object, typed};
 use crate::arguments::{Format, Global, ScheduleArguments};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes, cell, insert_bytes};
 
 pub(super) async fn create(global: &Global, arguments: ScheduleArguments) -> Outcome {

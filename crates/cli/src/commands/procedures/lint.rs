@@ -8,9 +8,8 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use serde_json::{Value, json};
 
-use super::Outcome;
 use crate::arguments::Format;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::library_directory::{LibraryDirectory, is_test};
 use crate::output;
 
@@ -42,8 +41,8 @@ pub(super) fn run(format: Format, paths: &[PathBuf]) -> Outcome {
         Format::Table => {
             for (file, warnings) in &linted {
                 for Warning { line, column, code, message } in warnings {
-                    let place = place(file, *line, column.unwrap_or(0));
-                    output::line(format!("{place}: {code}: {message}"))?;
+                    let location = location(file, *line, column.unwrap_or(0));
+                    output::line(format!("{location}: {code}: {message}"))?;
                 }
             }
         }
@@ -92,7 +91,7 @@ fn warnings(name: &str, source: &[u8]) -> Vec<Warning> {
 }
 
 /// Formats a position as compilers do.
-pub(super) fn place(name: &str, line: u32, column: u32) -> String {
+pub(super) fn location(name: &str, line: u32, column: u32) -> String {
     match column {
         0 => format!("{name}:{line}"),
         column => format!("{name}:{line}:{column}"),

@@ -1,5 +1,16 @@
 //! `cirrus proc`: the commands for procedures and their libraries.
 
+mod call;
+mod deploy;
+mod limits;
+mod lint;
+mod logs;
+mod new;
+mod running;
+mod schedules;
+mod test;
+mod versions;
+
 use std::process::ExitCode;
 
 use cirrus_client::v1::{Library, ListLibrariesResponse, UploadLibraryRequest};
@@ -7,9 +18,8 @@ use cirrus_client::{ClientError, Failure, Reason};
 use cirrus_procedures::shipped;
 use serde_json::{Map, Value, json};
 
-use super::{Outcome, call, deploy, limits, lint, logs, new, running, schedules, test, versions};
 use crate::arguments::{Author, Format, Global, LibraryName, ProcedureCommand};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output::{self, insert_bytes};
 
 pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
@@ -71,8 +81,8 @@ async fn upload(global: &Global, name: String, source: Vec<u8>, stage: bool, aut
     match global.output {
         Format::Table => {
             for warning in &answer.warnings {
-                let place = lint::place(&library.name, warning.line, warning.column);
-                output::explain(format!("warning: {place}: {}: {}", warning.code, warning.message));
+                let location = lint::location(&library.name, warning.line, warning.column);
+                output::explain(format!("warning: {location}: {}: {}", warning.code, warning.message));
             }
             let functions = library.functions.join(", ");
             output::line(format!("{} version {}: {functions}", library.name, library.version))?;

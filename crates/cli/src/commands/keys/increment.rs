@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use cirrus_client::v1::IncrementRequest;
 use serde_json::json;
 
-use super::Outcome;
 use crate::arguments::{Format, Global, IncrementArgs};
+use crate::failure::Outcome;
 use crate::output::{self, argument_bytes};
 
 pub(crate) async fn run(global: &Global, args: IncrementArgs) -> Outcome {

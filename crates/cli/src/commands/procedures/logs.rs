@@ -9,8 +9,8 @@ use cirrus_proto::counted;
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 
-use super::Outcome;
 use crate::arguments::{Format, Global, LogsArgs};
+use crate::failure::Outcome;
 use crate::output;
 
 pub(super) async fn run(global: &Global, args: LogsArgs) -> Outcome {

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use cirrus_client::v1::{GetRequest, GetResponse, HistoryGetRequest, KeyValuePair, Moment, ReadConsistency};
 use serde_json::{Map, Value};
 
-use super::Outcome;
 use crate::arguments::{Format, GetArgs, Global};
+use crate::failure::Outcome;
 use crate::output::{self, argument_bytes, insert_bytes};
 
 pub(crate) async fn run(global: &Global, args: GetArgs) -> Outcome {

@@ -5,9 +5,8 @@ use std::process::ExitCode;
 use cirrus_client::v1::{VerifiedReplica, VerifyOutcome, VerifyRequest, VerifyResponse};
 use serde_json::{Value, json};
 
-use super::Outcome;
 use crate::arguments::{Format, Global, VerifyArgs};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 /// Number of digits to show for each hash in a table.

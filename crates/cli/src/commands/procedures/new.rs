@@ -8,9 +8,8 @@ use std::process::ExitCode;
 use cirrus_procedures::check_library_name;
 use serde_json::json;
 
-use super::Outcome;
 use crate::arguments::{Format, Global};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Outcome};
 use crate::library_directory::is_test;
 use crate::output::{self, at};
 
