@@ -46,6 +46,7 @@ pub(crate) struct Cli {
 
 /// Flags that every command accepts.
 #[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
     /// gRPC addresses of one or more of the cluster's nodes, separated by commas.
     #[arg(
@@ -124,7 +125,9 @@ impl Global {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a node. Without flags, it is a one-node cluster that only this machine can reach.
+    /// Run a node.
+    ///
+    /// Without flags, it is a one-node cluster that only this machine can reach.
     Serve(ServeArgs),
     /// Run a local cluster until you press Ctrl-C, with a process for each node.
     Dev(DevArgs),
@@ -159,7 +162,9 @@ pub(crate) enum Command {
         /// The node's --data-dir.
         directory: PathBuf,
     },
-    /// Make a cluster go on after it has lost a majority for good. Without flags, only show what may be lost.
+    /// Make a cluster go on after it has lost a majority for good.
+    ///
+    /// Without flags, only show what may be lost.
     Recover {
         /// The ids of all nodes that do not answer. They are removed for good.
         #[arg(long, value_delimiter = ',', value_name = "ID,…", requires = "accept_data_loss")]
@@ -176,7 +181,9 @@ pub(crate) enum Command {
     Delete(DeleteArgs),
     /// Add to the number stored under a key, and print the sum.
     Incr(IncrementArgs),
-    /// List keys and values in key order. Bytes that are not plain text are printed as $'\xff', which bash and zsh can read.
+    /// List keys and values in key order.
+    ///
+    /// Bytes that are not plain text are printed as $'\xff', which bash and zsh can read.
     Scan(ScanArgs),
     /// Print the changes of keys as they happen, until you press Ctrl-C.
     Watch(WatchArgs),
@@ -197,7 +204,9 @@ pub(crate) enum Command {
     Bench(cirrus_bench::BenchArgs),
     /// Print a configuration file for `cirrus serve --config`, with every setting explained and commented out.
     Config,
-    /// Print a completion script for a shell. For bash: source <(cirrus completions bash)
+    /// Print a completion script for a shell.
+    ///
+    /// For bash: source <(cirrus completions bash)
     Completions {
         #[arg(value_enum)]
         shell: clap_complete::Shell,

@@ -1,6 +1,6 @@
 //! `cirrus`, the only binary: starts nodes, and sends them requests.
 //!
-//! This crate owns the command line (`arguments`), the output (`output`, `failure`) and one module for each command (`commands`).
+//! This crate owns the command line (`arguments`, `help`), the output (`output`, `failure`) and the commands (`commands`).
 //! `cirrus serve` runs a node with `cirrus_server::run`; all other commands are clients of nodes.
 //!
 //! Invariants:
@@ -14,6 +14,7 @@ mod arguments;
 mod commands;
 mod export_format;
 mod failure;
+mod help;
 mod idle_polling;
 mod json_arguments;
 mod library_directory;
@@ -27,14 +28,11 @@ mod version;
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
-
-use crate::arguments::Cli;
 pub use crate::commands::import::fuzz::{fuzz_lines, fuzz_tokyo_cabinet};
 
 /// Runs the command that the process's arguments name.
 pub fn run() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = help::parse();
     let format = cli.global.output;
     match commands::run(cli) {
         Ok(code) => code,
