@@ -50,7 +50,7 @@ impl SecureSetup {
     pub async fn by_dev() -> Result<SecureSetup> {
         let (mut setup, (base_port, reserved)) = (SecureSetup::empty()?, reserve_dev_ports()?);
         let mut command = Command::new(cirrus_binary()?);
-        command.args(["dev", "--secure", "--shards", "2", "--base-port", &base_port.to_string()]);
+        command.args(["dev", "--unlisted", "--secure", "--shards", "2", "--base-port", &base_port.to_string()]);
         command.arg("--data-dir").arg(setup.directory.path()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut process = command.args(["--ready-timeout-ms", &PATIENCE.as_millis().to_string()]).spawn()?;
         let mut lines = BufReader::new(process.stdout.take().context("a pipe")?).lines();
@@ -142,7 +142,7 @@ impl SecureSetup {
 }
 
 /// Returns a value for `--base-port`, and the sockets that reserve the ports of three nodes.
-fn reserve_dev_ports() -> Result<(u16, Vec<UdpSocket>)> {
+pub fn reserve_dev_ports() -> Result<(u16, Vec<UdpSocket>)> {
     let reserve = |base_port: u16| {
         let reserved = [1, 2, 3, 81, 82, 83].into_iter().map(|offset| reserve_port(base_port + offset));
         Some((base_port, reserved.collect::<Option<_>>()?))

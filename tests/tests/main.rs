@@ -41,6 +41,7 @@ mod any_moment_can_be_restored;
 mod backups_survive_accidents;
 mod callers_that_take_too_much_harm_nobody;
 mod certificates_need_no_care;
+mod commands_find_the_dev_cluster;
 mod counting_is_exact_across_a_failover;
 mod databases_are_measured;
 mod databases_come_and_go_unchanged;

@@ -10,11 +10,13 @@ mod sql;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::Duration;
 
-use cirrus_client::{Client, ClientConfig, ClientError, Credentials};
+use cirrus_client::{Client, ClientConfig, ClientError, Credentials, Failure};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
+use crate::target::{DEFAULT_ENDPOINT, Target};
 use crate::version;
 pub(crate) use cluster::{
     AddArgs, ChangeOptions, ClusterCommand, SettingsCommand, SplitArgs, UpgradeCommand, VerifyArgs,
@@ -31,7 +33,7 @@ pub(crate) use security::{
     AccountCommand, AuditCommand, AuthCommand, CertCommand, KeyCommand, NodeCommand, QuotaCommand, RoleCommand,
     SecurityCommand, TokenArgs, TokenCommand,
 };
-pub(crate) use serve::{DevArgs, ServeArgs};
+pub(crate) use serve::{DevArgs, DevCommand, ServeArgs};
 pub(crate) use sql::{ParameterArguments, SchemaCommand, SqlCommand};
 
 /// A strongly consistent key-value service: its nodes and its client.
@@ -48,29 +50,24 @@ pub(crate) struct Cli {
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
-    /// gRPC addresses of one or more of the cluster's nodes, separated by commas.
-    #[arg(
-        long,
-        global = true,
-        env = "CIRRUS_ENDPOINTS",
-        value_delimiter = ',',
-        value_name = "HOST:PORT,…",
-        default_value = DEFAULT_ENDPOINT
-    )]
-    pub(crate) endpoints: Vec<String>,
+    /// gRPC addresses of one or more of the cluster's nodes, separated by commas. [default: a running `cirrus dev`, or 127.0.0.1:7100]
+    #[arg(long, global = true, env = "CIRRUS_ENDPOINTS", value_delimiter = ',', value_name = "HOST:PORT,…")]
+    endpoints: Vec<String>,
     /// The id of the expected cluster, as shown by `cirrus status`. Nodes of any other cluster refuse the request.
     #[arg(long, global = true, env = "CIRRUS_CLUSTER", value_name = "ID")]
     pub(crate) cluster: Option<String>,
     /// Connect with TLS: a directory with the cluster's ca.crt, and perhaps your certificate. CIRRUS_TOKEN, or CIRRUS_ACCOUNT with
     /// CIRRUS_PASSWORD, count before the certificate.
     #[arg(long, global = true, env = "CIRRUS_CREDENTIALS", value_name = "DIR")]
-    pub(crate) credentials: Option<PathBuf>,
+    credentials: Option<PathBuf>,
     /// Maximum time for each request, including retries. Reads of the past get at least ten minutes.
     #[arg(long, global = true, env = "CIRRUS_TIMEOUT_MS", value_name = "MS", default_value_t = 10_000)]
     pub(crate) timeout_ms: u64,
     /// The output format: readable text, or JSON for programs.
     #[arg(short = 'o', long, global = true, value_enum, default_value_t = Format::Table)]
     pub(crate) output: Format,
+    #[arg(skip)]
+    target: OnceLock<Result<Target, String>>,
 }
 
 /// The format of answers and errors.
@@ -82,15 +79,23 @@ pub(crate) enum Format {
     Json,
 }
 
-/// The address on which a node listens by default.
-const DEFAULT_ENDPOINT: &str = "127.0.0.1:7100";
-
 /// Reading the past means reading a part of a backup.
 const PAST_TIMEOUT_MIN: Duration = Duration::from_secs(600);
 
 impl Global {
-    pub(crate) fn credentials(&self) -> Credentials {
-        Credentials { directory: self.credentials.clone(), ..Credentials::from_environment() }
+    /// Returns the cluster to which requests go. It is looked for at the first call, since many commands need none.
+    pub(crate) fn target(&self) -> Result<&Target, ClientError> {
+        let found = self.target.get_or_init(|| {
+            let (endpoints, cluster_id) = (self.endpoints.clone(), self.cluster.clone());
+            Target { endpoints, cluster_id, credentials: self.credentials.clone() }.complete()
+        });
+        let unclear =
+            |problem| Failure::invalid_field("endpoints", format!("{problem}; set --endpoints or CIRRUS_ENDPOINTS"));
+        found.as_ref().map_err(|problem| unclear(problem).into())
+    }
+
+    pub(crate) fn credentials(&self) -> Result<Credentials, ClientError> {
+        Ok(Credentials { directory: self.target()?.credentials.clone(), ..Credentials::from_environment() })
     }
 
     /// Connects a client that waits long enough for reads of the past.
@@ -101,20 +106,19 @@ impl Global {
 
     /// Connects a client to the cluster that the flags name.
     pub(crate) async fn client(&self) -> Result<Client, ClientError> {
-        let timeout = Duration::from_millis(self.timeout_ms);
-        let defaults = ClientConfig::new(self.endpoints.iter().cloned()).with_credentials(&self.credentials())?;
+        let (target, timeout) = (self.target()?, Duration::from_millis(self.timeout_ms));
+        let defaults = ClientConfig::new(&target.endpoints).with_credentials(&self.credentials()?)?;
         Client::connect(ClientConfig {
             timeout,
-            cluster_id: self.cluster.clone(),
+            cluster_id: target.cluster_id.clone(),
             attempt_timeout: defaults.attempt_timeout.min(timeout),
             connect_timeout: defaults.connect_timeout.min(timeout),
             ..defaults
         })
         .await
-        .map_err(|mut error| match self.endpoints.as_slice() {
-            // The nodes of `cirrus dev` have other addresses. A newcomer may not know that CIRRUS_ENDPOINTS must name them.
+        .map_err(|mut error| match target.endpoints.as_slice() {
             [only] if only == DEFAULT_ENDPOINT && error.failure.is_none() => {
-                let hint = "to reach other nodes, set CIRRUS_ENDPOINTS; `cirrus dev` prints its own";
+                let hint = "start a cluster with `cirrus dev`, or name one in CIRRUS_ENDPOINTS";
                 error.message = format!("{} ({hint})", error.message);
                 error
             }
@@ -130,6 +134,8 @@ pub(crate) enum Command {
     /// Without flags, it is a one-node cluster that only this machine can reach.
     Serve(ServeArgs),
     /// Run a local cluster until you press Ctrl-C, with a process for each node.
+    ///
+    /// While it runs, your other commands go to it, unless you name --endpoints.
     Dev(DevArgs),
     /// Show the nodes and shards of the cluster, and what is wrong.
     Status {

@@ -12,6 +12,7 @@
 
 mod arguments;
 mod commands;
+mod dev_socket;
 mod export_format;
 mod failure;
 mod help;
@@ -24,6 +25,7 @@ mod output;
 mod scheduling;
 mod schema_directory;
 mod sqlite_file;
+mod target;
 mod version;
 
 use std::process::ExitCode;

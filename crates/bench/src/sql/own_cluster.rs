@@ -59,7 +59,7 @@ impl OwnCluster {
 async fn launch(directory: &Path, base_port: u16) -> anyhow::Result<OwnCluster> {
     let program = std::env::current_exe().context("finding this program")?;
     let mut process = Command::new(program)
-        .args(["dev", "--nodes", &NODES.to_string(), "--base-port", &base_port.to_string(), "--data-dir"])
+        .args(["dev", "--unlisted", "--nodes", &NODES.to_string(), "--base-port", &base_port.to_string(), "--data-dir"])
         .arg(directory)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
@@ -68,6 +68,8 @@ pub(crate) struct ServeArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
+    #[command(subcommand)]
+    pub(crate) command: Option<DevCommand>,
     /// Number of nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) nodes: u16,
@@ -80,7 +82,7 @@ pub(crate) struct DevArgs {
     /// Number of data shards of a new cluster. [default: 8]
     #[arg(long)]
     pub(crate) shards: Option<u32>,
-    /// Use TLS and roles. Prints where the credentials of the account `admin` are.
+    /// Use TLS and roles. Your other commands use the credentials of the account `admin`.
     #[arg(long)]
     pub(crate) secure: bool,
     /// Encrypt the data at rest.
@@ -89,6 +91,21 @@ pub(crate) struct DevArgs {
     /// How long to wait until the cluster is ready.
     #[arg(long, value_name = "MS", default_value_t = 60_000)]
     pub(crate) ready_timeout_ms: u64,
+    /// Do not let other commands find this cluster by themselves. Scripts and tests should use this.
+    #[arg(long)]
+    pub(crate) unlisted: bool,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum DevCommand {
+    /// Make the running `cirrus dev` start a node again that has ended, and wait until it answers.
+    StartNode {
+        /// The node's id.
+        node: u64,
+        /// The cluster's directory, if several run.
+        #[arg(long, value_name = "DIR")]
+        data_dir: Option<PathBuf>,
+    },
 }
 
 /// How the kernel schedules a node.

@@ -57,8 +57,8 @@ pub(crate) fn run(cli: Cli) -> Outcome {
             let runtime = Builder::new_multi_thread().enable_all().build()?;
             runtime.block_on(cirrus_bench::run(
                 args,
-                global.endpoints.clone(),
-                global.credentials(),
+                global.target()?.endpoints.clone(),
+                global.credentials()?,
                 global.output == Format::Json,
             ))?;
             Ok(ExitCode::SUCCESS)

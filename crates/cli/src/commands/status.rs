@@ -38,7 +38,7 @@ pub(crate) async fn run(global: &Global, watch: bool, check: bool) -> Outcome {
 
 /// Asks the given nodes in order, and returns the first answer. People name a node to learn how that node sees the cluster.
 async fn ask(global: &Global, client: &Client) -> Result<StatusResponse, ClientError> {
-    for endpoint in global.endpoints.iter().chain(&client.raw().addresses()) {
+    for endpoint in global.target()?.endpoints.iter().chain(&client.raw().addresses()) {
         if let Ok(status) = client.admin().status_in(endpoint, StatusScope::Cluster).await {
             return Ok(status);
         }

@@ -22,7 +22,7 @@ pub(super) async fn run(global: &Global, AddArgs { address, zone, options }: Add
     }
     let mut command = (!has_joined).then(|| command_line(&request, &added));
     if let Some(command) = &mut command {
-        *command += &match global.credentials {
+        *command += &match global.target()?.credentials {
             None if command.contains("--listen 0.0.0.0") || command.contains("--listen [::]") => {
                 " --insecure".to_owned()
             }

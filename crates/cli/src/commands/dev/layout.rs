@@ -83,6 +83,8 @@ mod tests {
     #[test]
     fn ports_directories_and_flags_are_those_that_scripts_rely_on() {
         let args = DevArgs {
+            command: None,
+            unlisted: false,
             nodes: 3,
             data_dir: "/d".into(),
             base_port: 7200,

@@ -2,11 +2,13 @@
 //!
 //! The nodes are child processes that run `serve`. They stop when this process does: it sends them SIGTERM if it stops normally, and their
 //! standard input ends if it dies. A node that ends by itself is reported, but not restarted, so that you can observe how the cluster
-//! copes.
+//! copes. `cirrus dev start-node` starts it again.
 
 mod layout;
 mod processes;
 mod readiness;
+mod requests;
+mod start_node;
 
 use std::io::Write as _;
 use std::net::TcpListener;
@@ -17,32 +19,47 @@ use std::time::Duration;
 use cirrus_client::Credentials;
 use cirrus_proto::counted;
 use serde_json::json;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use self::layout::NodePlan;
-use self::processes::{Exit, Process, Processes};
+use self::processes::{Exit, Processes};
+use self::requests::StartRequest;
 use super::signals::StopSignals;
-use crate::arguments::{DevArgs, Format};
+use crate::arguments::{DevArgs, DevCommand, Format};
+use crate::dev_socket::{self, DevCluster, SocketFile, Started};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
 use crate::scheduling::processors;
 
 /// Number of lines to show from the end of a failed node's log.
 const LOG_LINES: usize = 10;
+/// How long a request to start a running node waits for its end, since it may have been killed just before.
+const EXIT_WAIT: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(mut args: DevArgs, format: Format) -> Outcome {
+    let limit = Duration::from_millis(args.ready_timeout_ms);
+    if let Some(DevCommand::StartNode { node, data_dir }) = &args.command {
+        return start_node::run(*node, data_dir.as_deref(), limit, format).await;
+    }
     let credentials = prepare_security(&mut args)?;
     let plans = NodePlan::all(&args, processors());
     check_ports(&plans)?;
     let mut signals = StopSignals::listen()?;
-    let started: Vec<Process> = plans.iter().cloned().map(Process::start).collect::<Result<_, _>>()?;
-    let pids: Vec<u32> = started.iter().map(|process| process.pid).collect();
-    let mut processes = Processes::watch(started);
+    let mut processes = Processes::default();
+    let pids =
+        plans.iter().map(|plan| processes.start(plan)).collect::<Result<Vec<_>, _>>().map_err(CommandError::local)?;
 
-    let limit = Duration::from_millis(args.ready_timeout_ms);
+    let ((starts, mut start_requests), mut socket) = (mpsc::channel(1), None);
     let unready = tokio::select! {
-        ready = tokio::time::timeout(limit, readiness::wait(&plans, &credentials)) => match ready {
-            Ok(shards) => {
-                announce(&plans, &pids, shards, credentials.directory.as_deref(), format)?;
+        ready = timeout(limit, readiness::wait(&plans, &credentials)) => match ready {
+            Ok((shards, cluster_id)) => {
+                if !args.unlisted {
+                    socket = list(&args, &plans, cluster_id, &credentials, starts)
+                        .inspect_err(|problem| report(&format!("warning: other commands cannot find this cluster: {problem}")))
+                        .ok();
+                }
+                announce(&plans, &pids, shards, credentials.directory.as_deref(), socket.is_some(), format)?;
                 None
             }
             Err(_) => Some(CommandError::local(format!(
@@ -67,17 +84,58 @@ pub(crate) async fn run(mut args: DevArgs, format: Format) -> Outcome {
     }
 
     loop {
+        if processes.is_empty() && socket.is_none() {
+            return Err(CommandError::local("no node is left"));
+        }
         tokio::select! {
             () = signals.next() => {
+                drop(socket);
                 processes.stop(signals.next()).await;
                 return Ok(ExitCode::SUCCESS);
             }
-            exit = processes.next_exit() => match exit {
-                Some(exit) => report(&describe(&exit)),
-                None => return Err(CommandError::local("no node is left")),
-            },
+            Some(exit) = processes.next_exit() => report(&match socket {
+                Some(_) => format!("{}; `cirrus dev start-node {}` starts it again", describe(&exit), exit.plan.node_id),
+                None => describe(&exit),
+            }),
+            // If the command that asked has gone, nobody needs the answer.
+            Some((node_id, reply)) = start_requests.recv() => drop(reply.send(start(&plans, &mut processes, node_id).await)),
         }
     }
+}
+
+/// Lets other commands find the cluster, for as long as the result is kept.
+fn list(
+    args: &DevArgs,
+    plans: &[NodePlan],
+    cluster_id: String,
+    credentials: &Credentials,
+    starts: mpsc::Sender<StartRequest>,
+) -> Result<SocketFile, String> {
+    let cluster = DevCluster {
+        cluster_id,
+        endpoints: plans.iter().map(|plan| plan.address.clone()).collect(),
+        credentials: credentials.directory.clone(),
+        data_dir: args.data_dir.canonicalize().map_err(|error| output::at(&args.data_dir, error))?,
+    };
+    serde_json::to_string(&cluster).map_err(|error| output::at(&cluster.data_dir, error))?;
+    let (listener, socket) = dev_socket::listen()?;
+    tokio::spawn(requests::serve(listener, cluster, starts));
+    Ok(socket)
+}
+
+/// Starts a node that has ended.
+async fn start(plans: &[NodePlan], processes: &mut Processes, node_id: u64) -> Started {
+    let plan = plans.iter().find(|plan| plan.node_id == node_id);
+    let plan =
+        plan.ok_or_else(|| format!("there is no node {node_id}: `cirrus dev` runs nodes 1 to {}", plans.len()))?;
+    while processes.is_running(node_id)
+        && let Ok(Some(exit)) = timeout(EXIT_WAIT, processes.next_exit()).await
+    {
+        report(&describe(&exit));
+    }
+    let pid = processes.start(plan)?;
+    report(&format!("node {node_id} was started again (pid {pid})"));
+    Ok((pid, std::path::absolute(&plan.log).map_err(|error| output::at(&plan.log, error))?))
 }
 
 /// Creates the certificates of a new secure cluster. A cluster that is resumed stays as it was. Returns the administrator's credentials.
@@ -119,6 +177,7 @@ fn announce(
     pids: &[u32],
     shards: u32,
     admin: Option<&Path>,
+    is_listed: bool,
     format: Format,
 ) -> std::io::Result<()> {
     let endpoints: Vec<&str> = plans.iter().map(|plan| plan.address.as_str()).collect();
@@ -146,7 +205,9 @@ fn announce(
             }
             output::print_table(&table)?;
             let credentials = admin.map(|admin| format!(" CIRRUS_CREDENTIALS={}", admin.display())).unwrap_or_default();
-            output::line(format!("\nexport CIRRUS_ENDPOINTS={}{credentials}\n", endpoints.join(",")))?;
+            let who =
+                if is_listed { "Your `cirrus` commands find this cluster. Other programs need" } else { "To use it" };
+            output::line(format!("\n{who}:\nexport CIRRUS_ENDPOINTS={}{credentials}\n", endpoints.join(",")))?;
             output::line(format!(
                 "ready: {}, {}; Ctrl-C stops the cluster",
                 counted(plans.len(), "node"),

@@ -1,27 +1,26 @@
 //! The processes of a local cluster.
 
+use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use futures::stream::{FuturesUnordered, StreamExt as _};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::process::{Child, ChildStdin, Command};
-use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 use super::layout::NodePlan;
-use crate::failure::CommandError;
 
 /// How long a stopping node may take to hand over the leadership of its shards and flush its data. After that, it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The process of a node.
-pub(crate) struct Process {
-    pub(crate) plan: NodePlan,
-    pub(crate) pid: u32,
+struct Process {
+    plan: NodePlan,
+    pid: u32,
     child: Child,
     /// The node's standard input, to which nothing is written. It closes when this process ends, however that happens, and the node then
     /// stops.
@@ -30,12 +29,7 @@ pub(crate) struct Process {
 
 impl Process {
     /// Starts a node, and appends its output to its log.
-    pub(crate) fn start(plan: NodePlan) -> Result<Process, CommandError> {
-        Process::try_start(&plan)
-            .map_err(|error| CommandError::local(format!("node {} did not start: {error}", plan.node_id)))
-    }
-
-    fn try_start(plan: &NodePlan) -> io::Result<Process> {
+    fn start(plan: &NodePlan) -> io::Result<Process> {
         if let Some(directory) = plan.log.parent() {
             std::fs::create_dir_all(directory)?;
         }
@@ -80,39 +74,42 @@ impl Exit {
 }
 
 /// All running nodes.
+#[derive(Default)]
 pub(crate) struct Processes {
-    pids: Vec<u32>,
-    exits: mpsc::UnboundedReceiver<Exit>,
+    /// The process id of each node's id.
+    pids: BTreeMap<u64, u32>,
+    exits: JoinSet<Exit>,
 }
 
 impl Processes {
-    /// Starts a task that waits for each process to exit.
-    pub(crate) fn watch(processes: Vec<Process>) -> Processes {
-        let pids = processes.iter().map(|process| process.pid).collect();
-        let (ended, exits) = mpsc::unbounded_channel();
-        tokio::spawn(async move {
-            let mut waits: FuturesUnordered<_> = processes
-                .into_iter()
-                .map(|process| async move {
-                    let Process { plan, pid, mut child, lifeline } = process;
-                    let status = child.wait().await;
-                    drop(lifeline);
-                    Exit { plan, pid, status }
-                })
-                .collect();
-            while let Some(exit) = waits.next().await {
-                if ended.send(exit).is_err() {
-                    break;
-                }
-            }
+    /// Starts a node, and returns the id of its process.
+    pub(crate) fn start(&mut self, plan: &NodePlan) -> Result<u32, String> {
+        if let Some(pid) = self.pids.get(&plan.node_id) {
+            return Err(format!("node {} is running (pid {pid})", plan.node_id));
+        }
+        let Process { plan, pid, mut child, lifeline } =
+            Process::start(plan).map_err(|error| format!("node {} did not start: {error}", plan.node_id))?;
+        self.pids.insert(plan.node_id, pid);
+        self.exits.spawn(async move {
+            let status = child.wait().await;
+            drop(lifeline);
+            Exit { plan, pid, status }
         });
-        Processes { pids, exits }
+        Ok(pid)
+    }
+
+    pub(crate) fn is_running(&self, node_id: u64) -> bool {
+        self.pids.contains_key(&node_id)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pids.is_empty()
     }
 
     /// Waits until a node ends. Returns `None` if none is left.
     pub(crate) async fn next_exit(&mut self) -> Option<Exit> {
-        let exit = self.exits.recv().await?;
-        self.pids.retain(|pid| *pid != exit.pid);
+        let exit = self.exits.join_next().await?.expect("invariant: waiting for a process does not panic");
+        self.pids.remove(&exit.plan.node_id);
         Some(exit)
     }
 
@@ -132,7 +129,7 @@ impl Processes {
     }
 
     fn signal(&self, signal: Signal) {
-        for pid in &self.pids {
+        for pid in self.pids.values() {
             // The process may have just ended, which is fine.
             let _ = kill(Pid::from_raw(*pid as i32), signal);
         }

@@ -14,25 +14,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Each shard must have this many voters, or one on each node if there are fewer nodes.
 const VOTERS: usize = 3;
 
-/// Waits until the cluster is ready, without a time limit. A progress line shows what is missing. Returns the number of data shards.
-pub(crate) async fn wait(nodes: &[NodePlan], credentials: &Credentials) -> u32 {
+/// Waits until the cluster is ready, without a time limit. A progress line shows what is missing. Returns the number of data shards,
+/// and the cluster's id.
+pub(crate) async fn wait(nodes: &[NodePlan], credentials: &Credentials) -> (u32, String) {
     let progress = ProgressBar::new_spinner()
         .with_style(ProgressStyle::default_spinner())
         .with_message(format!("starting {}", counted(nodes.len(), "node")));
     progress.enable_steady_tick(Duration::from_millis(100));
-    let shards = loop {
+    let ready = loop {
         match look(nodes, credentials).await {
-            Ok(shards) => break shards,
+            Ok(ready) => break ready,
             Err(missing) => progress.set_message(missing),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     progress.finish_and_clear();
-    shards
+    ready
 }
 
-/// Returns the number of data shards if the cluster is ready. Otherwise, the error says what is missing.
-async fn look(nodes: &[NodePlan], credentials: &Credentials) -> Result<u32, String> {
+/// Returns the number of data shards and the cluster's id if the cluster is ready. Otherwise, the error says what is missing.
+async fn look(nodes: &[NodePlan], credentials: &Credentials) -> Result<(u32, String), String> {
     let config = ClientConfig {
         timeout: Duration::from_secs(1),
         connect_timeout: Duration::from_millis(500),
@@ -55,7 +56,7 @@ async fn look(nodes: &[NodePlan], credentials: &Credentials) -> Result<u32, Stri
         shards = missing(status, members.len())
             .map_err(|missing| format!("node {}: {missing}", status.answering_node_id))?;
     }
-    Ok(shards)
+    Ok((shards, members.pop().ok_or("all nodes were removed from the cluster")?.cluster_id))
 }
 
 fn missing(status: &StatusResponse, nodes: usize) -> Result<u32, String> {

@@ -113,7 +113,7 @@ async fn issue(client: &Client, account: &str, directory: &Path, ttl_ms: u64) ->
 
 /// Replaces the certificate with which this command runs, so that a rotation does not shut its administrator out.
 async fn renew_own(global: &Global) -> Result<(), CommandError> {
-    if let Some(directory) = &global.credentials
+    if let Some(directory) = &global.target()?.credentials
         && let Some(Holder::Account { name, .. }) = own_account(directory)
     {
         issue(&global.client().await?, &name, directory, ACCOUNT_LIFETIME_MS).await?;
@@ -149,7 +149,7 @@ fn print(global: &Global, status: &GetSecurityStatusResponse) -> Outcome {
 pub(super) async fn invite(global: &Global, node_id: u64, ttl_ms: u64) -> Outcome {
     let invited = global.client().await?.admin().invite_node(InviteNodeRequest { node_id, ttl_ms }).await?;
     if global.output == Format::Table && io::IsTerminal::is_terminal(&io::stdout()) {
-        let (join, until) = (global.endpoints.join(","), time(invited.expires_at_ms));
+        let (join, until) = (global.target()?.endpoints.join(","), time(invited.expires_at_ms));
         output::explain(format!(
             "Until {until}, one node can use this with: cirrus serve --join {join} --invitation …\n"
         ));

@@ -1,0 +1,127 @@
+//! How other commands find a running `cirrus dev`, and ask it to start a node (docs/decisions/0064).
+//!
+//! Each `dev` listens on a socket in a directory that only its user can enter. A socket does not outlive its process, so what a command
+//! learns there is never stale. The protocol is lines of JSON: `dev` sends a [`DevCluster`]; the command may send a node's id; `dev` then
+//! sends a [`Started`].
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::net::UnixListener;
+
+use crate::output::at;
+
+/// Maximum time that either side waits for a line.
+pub(crate) const LINE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a running `cirrus dev` says about its cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct DevCluster {
+    pub(crate) cluster_id: String,
+    /// The gRPC addresses of nodes 1, 2, and so on.
+    pub(crate) endpoints: Vec<String>,
+    /// The administrator's credentials, if the cluster is secure.
+    pub(crate) credentials: Option<PathBuf>,
+    /// Absolute, and without links.
+    pub(crate) data_dir: PathBuf,
+}
+
+/// The process id and the log of a node that was started, or why it was not.
+pub(crate) type Started = Result<(u32, PathBuf), String>;
+
+/// A command's connection to a running `cirrus dev`.
+pub(crate) struct DevConnection {
+    pub(crate) cluster: DevCluster,
+    stream: BufReader<UnixStream>,
+}
+
+impl DevConnection {
+    /// Connects to each `cirrus dev` of this user.
+    pub(crate) fn all() -> Result<Vec<DevConnection>, String> {
+        let Some(directory) = directory().filter(|directory| directory.exists()) else { return Ok(Vec::new()) };
+        let listed = check_private(&directory).and_then(|()| fs::read_dir(&directory)?.collect::<io::Result<Vec<_>>>());
+        let mut found = Vec::new();
+        for socket in listed.map_err(|error| at(&directory, error))?.iter().map(fs::DirEntry::path) {
+            if socket.extension().is_none_or(|extension| extension != "sock") {
+                continue;
+            }
+            match DevConnection::open(&socket) {
+                Ok(connection) => found.push(connection),
+                // Its process was killed. If the file cannot be removed, the next command skips it again.
+                Err(error) if error.kind() == ErrorKind::ConnectionRefused => drop(fs::remove_file(&socket)),
+                // Its process is ending.
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset
+                    ) => {}
+                Err(error) => return Err(at(&socket, format!("`cirrus dev` does not answer: {error}"))),
+            }
+        }
+        Ok(found)
+    }
+
+    fn open(socket: &Path) -> io::Result<DevConnection> {
+        let stream = UnixStream::connect(socket)?;
+        stream.set_read_timeout(Some(LINE_TIMEOUT))?;
+        let mut stream = BufReader::new(stream);
+        Ok(DevConnection { cluster: receive(&mut stream)?, stream })
+    }
+
+    /// Asks for a node to be started.
+    pub(crate) fn start_node(mut self, node_id: u64) -> io::Result<Started> {
+        writeln!(self.stream.get_mut(), "{node_id}")?;
+        receive(&mut self.stream)
+    }
+}
+
+fn receive<T: DeserializeOwned>(stream: &mut BufReader<UnixStream>) -> io::Result<T> {
+    let mut line = String::new();
+    stream.read_line(&mut line)?;
+    Ok(serde_json::from_str(&line)?)
+}
+
+/// The file of a socket on which `cirrus dev` listens. Dropping it removes the file.
+pub(crate) struct SocketFile(PathBuf);
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        // If this fails, the next command finds the socket dead, and removes it.
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// Makes this process one that other commands find.
+pub(crate) fn listen() -> Result<(UnixListener, SocketFile), String> {
+    let directory = directory().ok_or("neither XDG_STATE_HOME nor HOME is set")?;
+    let listen = || {
+        DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+        check_private(&directory)?;
+        // It gets its name only once it listens. Before that, another command would take it for dead.
+        let new = directory.join(format!("{:08x}", rand::random::<u32>()));
+        let (listener, socket) = (UnixListener::bind(&new)?, new.with_extension("sock"));
+        fs::rename(&new, &socket)?;
+        io::Result::Ok((listener, SocketFile(socket)))
+    };
+    listen().map_err(|error| at(&directory, error))
+}
+
+fn directory() -> Option<PathBuf> {
+    let set = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    Some(set("XDG_STATE_HOME").or_else(|| Some(set("HOME")?.join(".local/state")))?.join("cirrus/dev"))
+}
+
+/// Whoever can put a socket into the directory can receive this user's commands and credentials.
+fn check_private(directory: &Path) -> io::Result<()> {
+    let (found, own) = (fs::metadata(directory)?, fs::metadata("/proc/self")?);
+    if found.uid() != own.uid() || found.mode() & 0o077 != 0 {
+        return Err(io::Error::other("must belong to you, and have mode 0700"));
+    }
+    Ok(())
+}

@@ -1,0 +1,81 @@
+//! Chooses the cluster to which a command goes. Flags and variables come first, then a running `cirrus dev`, then the default address.
+
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::dev_socket::{DevCluster, DevConnection};
+
+/// The address on which a node listens by default.
+pub(crate) const DEFAULT_ENDPOINT: &str = "127.0.0.1:7100";
+
+/// A cluster, and how to reach it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Target {
+    pub(crate) endpoints: Vec<String>,
+    pub(crate) cluster_id: Option<String>,
+    pub(crate) credentials: Option<PathBuf>,
+}
+
+impl Target {
+    /// Fills in what the user has not named. Fails instead of guessing between several clusters.
+    pub(crate) fn complete(self) -> Result<Target, String> {
+        if !self.endpoints.is_empty() {
+            return Ok(self);
+        }
+        let running = DevConnection::all()?.into_iter().map(|dev| dev.cluster).collect();
+        self.choose(running, || {
+            let address = DEFAULT_ENDPOINT.parse();
+            address.is_ok_and(|address| TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok())
+        })
+    }
+
+    fn choose(self, mut running: Vec<DevCluster>, default_listens: impl FnOnce() -> bool) -> Result<Target, String> {
+        running.retain(|dev| self.cluster_id.as_ref().is_none_or(|id| *id == dev.cluster_id));
+        let Some(dev) = running.first() else {
+            return Ok(Target { endpoints: vec![DEFAULT_ENDPOINT.to_owned()], ..self });
+        };
+        let describe =
+            |dev: &DevCluster| format!("{} (`cirrus dev` in {})", dev.endpoints.join(","), dev.data_dir.display());
+        let mut choices: Vec<String> = running.iter().map(describe).collect();
+        let has_default = running.iter().flat_map(|dev| &dev.endpoints).any(|endpoint| endpoint == DEFAULT_ENDPOINT);
+        if self.cluster_id.is_none() && !has_default && default_listens() {
+            choices.push(DEFAULT_ENDPOINT.to_owned());
+        }
+        if choices.len() > 1 {
+            return Err(format!("several clusters run on this machine: {}", choices.join(" and ")));
+        }
+        Ok(Target {
+            endpoints: dev.endpoints.clone(),
+            // If a node has ended, another cluster's node may have taken its port.
+            cluster_id: Some(dev.cluster_id.clone()),
+            credentials: self.credentials.or_else(|| dev.credentials.clone()),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn dev(id: &str) -> DevCluster {
+        let (endpoints, credentials) = (vec![format!("{id}:1")], Some("admin".into()));
+        DevCluster { cluster_id: id.to_owned(), endpoints, credentials, data_dir: id.into() }
+    }
+
+    #[test]
+    fn what_the_user_names_counts_and_nothing_is_guessed() -> Result<(), String> {
+        let named = Target { endpoints: vec!["other:1".to_owned()], ..Target::default() };
+        assert_eq!(named.clone().complete()?, named);
+        assert_eq!(Target::default().choose(vec![], || true)?.endpoints, [DEFAULT_ENDPOINT]);
+        let found = Target { credentials: Some("own".into()), ..Target::default() }.choose(vec![dev("a")], || false)?;
+        assert_eq!((found.cluster_id, found.credentials), (Some("a".to_owned()), Some("own".into())));
+
+        assert!(Target::default().choose(vec![dev("a")], || true).is_err());
+        assert!(Target::default().choose(vec![dev("a"), dev("b")], || false).is_err());
+        let by_id = |id: &str| Target { cluster_id: Some(id.to_owned()), ..Target::default() };
+        assert_eq!(by_id("b").choose(vec![dev("a"), dev("b")], || true)?.endpoints, ["b:1"]);
+        assert_eq!(by_id("c").choose(vec![dev("a")], || true)?.credentials, None);
+        Ok(())
+    }
+}
