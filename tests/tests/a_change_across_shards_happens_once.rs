@@ -59,7 +59,7 @@ async fn deliver(client: &Client) -> Result<usize> {
 async fn though_its_messages_arrive_twice() -> TestResult {
     let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 8, ..Default::default() }).await?;
     let client = cluster.client(true).await?;
-    client.admin().upload_library("outbox", read("crates/procedures/src/shipped/outbox.luau")?).await?;
+    client.admin().upload_library("outbox", read("crates/devtools/src/outbox.luau")?).await?;
     client.admin().upload_library("orders", example()?).await?;
     client.put("shoes", "5").await?;
     for (customer, order, pieces) in [("ada", "o1", 3), ("bob", "o2", 4), ("eve", "o3", 2)] {

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use cirrus_client::{Failure, Reason};
-use cirrus_procedures::{LibrarySources, check_library_name};
+use cirrus_devtools::LibrarySources;
+use cirrus_procedures::check_library_name;
 
 use crate::failure::CommandError;
 use crate::output::at;

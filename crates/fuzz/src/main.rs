@@ -89,7 +89,7 @@ fn sphivedb(bytes: &[u8]) {
 }
 
 fn library(bytes: &[u8]) {
-    cirrus_procedures::inspect("library", bytes, &Limits::DEFAULT, &|_, _| Ok(Vec::new()));
+    cirrus_procedures::inspect("library", bytes, &Limits::DEFAULT, &cirrus_tyrant::EXTENSION, &|_, _| Ok(Vec::new()));
 }
 
 fn credentials(bytes: &[u8]) {

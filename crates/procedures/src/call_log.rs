@@ -38,10 +38,12 @@ pub trait LogSink: Send + Sync {
 const LINES_MAX: usize = 100;
 
 /// The log lines of one call.
-pub(crate) struct CallLog<'a> {
-    pub(crate) library: &'a str,
+pub struct CallLog<'a> {
+    /// The library that was called.
+    pub library: &'a str,
     pub(crate) version: u64,
-    pub(crate) function: &'a str,
+    /// The function that was called.
+    pub function: &'a str,
     sink: Option<&'a dyn LogSink>,
     lines: usize,
     /// Lines that are held back until the call ends; `None` if lines are written immediately. If the call is stopped to be repeated later,
@@ -50,8 +52,8 @@ pub(crate) struct CallLog<'a> {
 }
 
 impl<'a> CallLog<'a> {
-    /// If `holds` is set, lines are held back until [`CallLog::release`].
-    pub(crate) fn new(
+    /// If `holds` is set, lines are held back until the call has ended.
+    pub fn new(
         (library, version): (&'a str, u64),
         function: &'a str,
         sink: Option<&'a dyn LogSink>,

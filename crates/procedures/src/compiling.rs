@@ -18,14 +18,15 @@ const NO_DIRECTIVES: &[u8] = b"do end ";
 
 /// The compiler's settings.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Levels {
+pub struct Levels {
     /// The optimisation level, 0 or 1.
-    pub(crate) optimization: u8,
-    pub(crate) debug: u8,
+    pub optimization: u8,
+    /// The debug level. 1 preserves line numbers and the names of functions.
+    pub debug: u8,
 }
 
 /// Compiles a source to Luau's bytecode. Fails with a syntax error if Luau or this module refuses the source.
-pub(crate) fn bytecode(source: &[u8], levels: Levels) -> mlua::Result<Vec<u8>> {
+pub fn bytecode(source: &[u8], levels: Levels) -> mlua::Result<Vec<u8>> {
     if let Some(place) = native_attribute(source) {
         let line = 1 + memchr::memchr_iter(b'\n', &source[..place]).count();
         let message = format!("{line}: @native is not supported, nor are strings and comments that contain it");

@@ -7,7 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::runtime::Invocation;
+use crate::invocation::Invocation;
 
 /// A handle with which other threads can see and kill the running call of one runtime.
 ///

@@ -17,8 +17,8 @@
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{ParameterType, ProcedureDeclaration, ProcedureParameter};
 
+use crate::errors::library_invalid;
 use crate::library::is_export_name;
-use crate::trouble::library_invalid;
 
 /// Maximum number of parameters, and also of keys, for one function.
 const PARAMETERS_MAX: usize = 32;

@@ -1,13 +1,12 @@
 //! Runs Lua procedures: functions of uploaded libraries, which read and write keys and databases on the node that stores them.
 //!
 //! This crate contains the Luau virtual machines, the limits on scripts, and the functions that scripts can call: the modern API (`kv.get`,
-//! `kv.put`, …; see `api/kv.rs`), the API of the older key-value server Tokyo Tyrant (`_get`, `_put`, …; see `api/tyrant/`), and functions
-//! that do not access keys, such as `json` and `crypto` (`api/pure.rs`). Scripts written for Tokyo Tyrant, or for LightCloud, which is
-//! built on it, run unchanged. For SQL, this crate only defines an interface, [`SqlDatabases`], which `cirrus-evaluator` implements.
+//! `kv.put`, …; see `api/kv.rs`), and functions that do not access keys, such as `json` and `crypto` (`api/pure.rs`). An [`Extension`] adds
+//! further ones, as `cirrus-tyrant` does. For SQL, this crate only defines an interface, [`SqlDatabases`], which `cirrus-evaluator`
+//! implements.
 //!
-//! [`inspect`] checks an upload: the source must compile, load within a call's limits, and export something. It also finds the libraries
-//! that the source requires, and pins their versions. [`lint()`] warns of probable mistakes, and [`TYPES`] contains type definitions for
-//! editors. [`Runtime::call`] runs a call in these steps:
+//! [`inspect()`] checks an upload: the source must compile, load within a call's limits, and export something. It also finds the libraries
+//! that the source requires, and pins their versions. [`Runtime::call`] runs a call in these steps:
 //!
 //! ```text
 //! source ─compile─► bytecode ─load─► main function            cached by library name and version
@@ -18,13 +17,13 @@
 //! ```
 //!
 //! Invariants:
-//! - Calls share only what they store: keys, databases, and Tokyo Tyrant's stash (a map in the leader's memory). Each call has its own
+//! - Calls share only what they store: keys, databases, and the extension's state in the leader's memory. Each call has its own
 //!   variables, and all objects that calls have in common are read-only.
 //! - Every call ends. Luau interrupts the script regularly to check its CPU time. Once the call has used up its limit, every interrupt
 //!   raises an error, so `pcall` cannot keep the call alive. A call's memory, result and writes are limited, too.
 //! - A call can be watched and killed from other threads ([`CallControl`]). Once a kill is accepted, the call always fails.
-//! - A call writes only through its `Transaction` and to the stash. If it fails, the caller discards the transaction and the runtime undoes
-//!   the changes to the stash, so nothing remains.
+//! - A call writes only through its `Transaction` and to that state. If it fails, the caller discards the transaction and the runtime
+//!   undoes the changes to the state, so nothing remains.
 //! - A script can only access the keys and databases of its own shard ([`KeyScope`]).
 //!
 //! A call may use the clock and random numbers, unlike in systems that run scripts on every replica: only one node runs the call, and the
@@ -36,47 +35,72 @@
 //! Therefore, only let people upload libraries if you trust them not to do this. Interrupts do not limit the compiler either;
 //! `compiling.rs` prevents sources from keeping it busy for long.
 //!
-//! Authors can test their libraries before uploading them: [`testing`] runs test files against shards in memory, with the same runtime. A
-//! [`Linker`] finds the libraries that a source requires, even if they have not been uploaded either.
+//! Lint, the test runner and the types for editors are in `cirrus-devtools`.
 //!
 //! Next stop on a request's path: the executor proposes the transaction's effects to Raft (`cirrus-replication`).
 
 mod api;
-mod budget;
 mod call_log;
 mod compiling;
 mod control;
 mod databases;
 mod declarations;
-mod heap;
+mod errors;
+mod inspect;
+mod invocation;
 mod library;
-mod lint;
-mod machine;
-mod modules;
 mod parameters;
 mod path;
+mod platform;
 mod runtime;
 mod scope;
-pub mod shipped;
-mod sources;
-mod surroundings;
-pub mod testing;
 mod text;
 mod trace;
-mod trouble;
-mod types;
-mod unprotected;
 mod values;
+mod vm;
 mod walk;
 
+pub use api::extension::Extension;
 pub use call_log::{LogLevel, LogLine, LogSink};
 pub use control::{CallControl, RunningCall};
 pub use databases::{SqlDatabases, SqlOutcome, SqlRequest};
-pub use library::{Inspected, LibrarySource, Requirement, Resolve, check_library_name, inspect};
-pub use lint::{WARNINGS_MAX, Warning, lint, lint_test};
+pub use inspect::{Inspected, Resolve, inspect};
+pub use invocation::{Arguments, CallOutcome, CallResult, Invocation};
+pub use library::{LibrarySource, Requirement, check_library_name};
 pub use parameters::check_arguments;
-pub use runtime::{Arguments, CallOutcome, CallResult, Invocation, Runtime};
+pub use runtime::Runtime;
 pub use scope::{KeyScope, ShardScope};
-pub use sources::{LibrarySources, Linked, Linker};
 pub use trace::{Step, Trace};
-pub use types::TYPES;
+
+/// What is needed to write the functions of an [`Extension`].
+pub mod extension {
+    pub use crate::api::extension::ExtensionState;
+    pub use crate::api::kv::get;
+    pub use crate::api::log::write as write_line;
+    pub use crate::api::pure::list;
+    pub use crate::api::{
+        Access, Answer, MANY, Operation, PIECE_BYTES, Raised, Run, check_budget, expect_text, hex_value, in_pieces,
+        one, prefix_end, string,
+    };
+    pub use crate::compiling::{Levels, bytecode};
+    pub use crate::errors::call_memory;
+    pub use crate::text::{integer, text, type_name};
+    pub use crate::vm::budget::CpuBudget;
+    pub use crate::vm::machine::run_prelude;
+    pub use crate::vm::unprotected::unprotected;
+}
+
+/// The sandbox itself, for tools that look into it or run their own code in it.
+pub mod sandbox {
+    pub use crate::api::argument_count;
+    pub use crate::api::pure::{Context, Returned};
+    pub use crate::api::registry::signatures;
+    pub use crate::api::sql::Sql;
+    pub use crate::call_log::CallLog;
+    pub use crate::errors::{LuaErrorKind, PRELUDE, ScriptError, classify, library_invalid};
+    pub use crate::library::{compile, parse_requirement};
+    pub use crate::platform::Platform;
+    pub use crate::values::{from_lua, to_lua};
+    pub use crate::vm::machine::{Defined, Require, VirtualMachine};
+    pub use crate::vm::modules::Modules;
+}

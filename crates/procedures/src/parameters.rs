@@ -9,7 +9,7 @@ use cirrus_proto::v1::{LuaValue, ParameterType, ProcedureDeclaration, ProcedureP
 use cirrus_proto::{Failure, counted};
 
 use crate::declarations::REST;
-use crate::runtime::Arguments;
+use crate::invocation::Arguments;
 use crate::text::EXACT_INTEGER_MAX;
 
 /// Maximum length of a refused argument in a message, in characters.

@@ -5,27 +5,26 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use cirrus_engine::Transaction;
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{LuaValue, ProcedureDeclaration};
+use cirrus_proto::v1::ProcedureDeclaration;
 use cirrus_proto::{Failure, Reason};
 use mlua::{Function, Value};
 
 use crate::api::Access;
+use crate::api::extension::{Extension, ExtensionState};
 use crate::api::sql::Sql;
-use crate::api::tyrant::stash::Stash;
 use crate::call_log::{CallLog, LogSink};
 use crate::control::CallControl;
 use crate::databases::SqlDatabases;
+use crate::errors::{LuaErrorKind, ScriptError, call_killed, call_memory, call_timeout, classify};
+use crate::invocation::{CallOutcome, Invocation};
 use crate::library::{LibrarySource, compile, is_export_name};
-use crate::machine::{Machine, Parameters};
-use crate::modules::Modules;
 use crate::parameters::{Checked, check};
+use crate::platform::Platform;
 use crate::scope::KeyScope;
-use crate::surroundings::Surroundings;
-use crate::trace::Trace;
-use crate::trouble::{Meaning, Trouble, call_killed, call_memory, call_timeout, meaning};
+use crate::vm::machine::{Parameters, VirtualMachine};
+use crate::vm::modules::Modules;
 
 /// Maximum number of compiled libraries that a runtime keeps.
 const LIBRARIES_KEPT: usize = 64;
@@ -36,73 +35,14 @@ const GARBAGE_BYTES: usize = 512 * 1024;
 /// Maximum total size of the bytecode that a runtime keeps, in bytes.
 const BYTECODE_BYTES_KEPT: usize = 32 * 1024 * 1024;
 
-/// A call to run: the function, its keys and arguments, and the settings for this call.
-#[derive(Clone, Copy, Debug)]
-pub struct Invocation<'a> {
-    /// The library that exports the function.
-    pub library: &'a LibrarySource,
-    /// All libraries that `library` requires, directly or indirectly. Each comes after those that it requires itself.
-    pub required: &'a [LibrarySource],
-    /// The function's name.
-    pub function: &'a str,
-    /// The function's declaration.
-    pub declaration: Option<&'a ProcedureDeclaration>,
-    /// The function's first argument.
-    pub key: &'a Bytes,
-    /// Further keys, which are the function's next arguments.
-    pub more_keys: &'a [Bytes],
-    /// The remaining arguments.
-    pub arguments: Arguments<'a>,
-    /// Whether to return a [`CallResult::Value`], which may also be nil or false. Otherwise, a call that returns nil or false fails.
-    pub typed_result: bool,
-    /// If set, records the call's operations.
-    pub trace: Option<&'a Trace>,
-    /// Whether the call's writes will be discarded. If so, changes to Tokyo Tyrant's stash are undone, too.
-    pub dry_run: bool,
-    /// Maximum elapsed time, even if CPU time is left. After that, the call fails with [`Reason::CallTimeout`]. Set this if other tasks are
-    /// waiting for the call's thread.
-    pub patience: Option<Duration>,
-}
-
-/// A function's arguments after its keys.
-#[derive(Clone, Copy, Debug)]
-pub enum Arguments<'a> {
-    /// Arguments as Lua strings.
-    Strings(&'a [Bytes]),
-    /// Arguments as values with types, nested up to [`VALUE_DEPTH_MAX`](cirrus_proto::value::VALUE_DEPTH_MAX) levels.
-    Values(&'a [LuaValue]),
-}
-
-/// A function's result.
-#[derive(Clone, Debug, PartialEq)]
-pub enum CallResult {
-    /// The result as bytes, converted as in Tokyo Tyrant: numbers and strings are unchanged, true becomes "true", and a table becomes its
-    /// first element.
-    Bytes(Bytes),
-    /// The exact value, with its type.
-    Value(LuaValue),
-}
-
-/// The outcome of a successful call.
-#[derive(Clone, Debug, PartialEq)]
-pub struct CallOutcome {
-    /// The function's result.
-    pub result: CallResult,
-    /// CPU time that the call used, including the time to load its library. For a call that took less than a tenth of its limit, this is
-    /// the elapsed time instead, since reading the CPU clock would cost more than most calls do.
-    pub cpu: Duration,
-    /// Memory that the call allocated on the heap, including garbage, in bytes.
-    pub memory_bytes: usize,
-}
-
 /// Runs calls, one at a time. It keeps the recently compiled libraries, and a Luau virtual machine, which it creates for the first call and
 /// replaces whenever a call is killed.
 pub struct Runtime {
     limits: Limits,
     control: Arc<CallControl>,
-    surroundings: Surroundings,
+    platform: Platform,
     log: Option<Arc<dyn LogSink>>,
-    machine: Option<Machine>,
+    machine: Option<VirtualMachine>,
     /// CPU time of the last call, however it ended.
     cpu: Duration,
     /// Memory that the last call allocated on the heap, even if it failed, in bytes.
@@ -111,8 +51,9 @@ pub struct Runtime {
     idle_bytes: usize,
     /// The compiled libraries, the most recently used first.
     libraries: Vec<Compiled>,
-    /// Tokyo Tyrant's stash, a map in memory that all calls share.
-    stash: Stash,
+    extension: &'static Extension,
+    /// What the extension keeps between calls.
+    state: Box<dyn ExtensionState>,
 }
 
 /// Checks at compile time that a runtime can move between threads, since a shard's calls do not all run on the same thread.
@@ -139,30 +80,31 @@ impl Runtime {
     /// Creates a runtime without libraries. Its virtual machine is created on the first call.
     ///
     /// Its calls are numbered from `sequence` + 1.
-    pub fn new(limits: Limits, sequence: u64) -> Self {
-        Runtime::within(Surroundings::default(), limits, sequence)
+    pub fn new(limits: Limits, extension: &'static Extension, sequence: u64) -> Self {
+        Runtime::on_platform(Platform::default(), limits, extension, sequence)
     }
 
-    /// Creates a runtime that takes its time and randomness from `surroundings`.
-    pub(crate) fn within(surroundings: Surroundings, limits: Limits, sequence: u64) -> Self {
+    /// Creates a runtime that takes its time and randomness from `platform`.
+    pub fn on_platform(platform: Platform, limits: Limits, extension: &'static Extension, sequence: u64) -> Self {
         Runtime {
             limits,
             control: Arc::new(CallControl::new(sequence)),
-            surroundings,
+            platform,
             log: None,
             machine: None,
             cpu: Duration::ZERO,
             memory_bytes: 0,
             idle_bytes: 0,
             libraries: Vec::new(),
-            stash: Stash::default(),
+            extension,
+            state: (extension.new_state)(),
         }
     }
 
     /// Creates the virtual machine in advance, so that the first call takes no longer than later ones.
-    pub(crate) fn warm_up(&mut self) -> Result<(), Failure> {
+    pub fn warm_up(&mut self) -> Result<(), Failure> {
         if self.machine.is_none() {
-            let machine = Machine::new(self.control.killed(), self.surroundings.clone());
+            let machine = VirtualMachine::new(self.control.killed(), self.platform.clone(), self.extension);
             let machine = self.machine.insert(machine.map_err(Failure::internal)?);
             self.idle_bytes = machine.used_bytes();
         }
@@ -227,13 +169,11 @@ impl Runtime {
             true => Err(call_killed(&library.name, function)),
             false => outcome,
         };
-        match &outcome {
-            Ok(_) if !invocation.dry_run => self.stash.keep(),
-            _ => self.stash.undo(),
-        }
+        self.state.settle(outcome.is_ok() && !invocation.dry_run);
+        self.state.end_call();
         match &outcome {
             Err(failure) if is_kill(failure.reason) => self.discard_machine(),
-            _ => self.tidy(),
+            _ => self.collect_garbage_if_due(),
         }
         outcome
     }
@@ -256,8 +196,8 @@ impl Runtime {
         let budget = machine.budget();
         let sink = self.log.as_deref();
         let log = CallLog::new((&library.name, library.version), function, sink, invocation.patience.is_some());
-        let mut access = Access::new(transaction, scope, budget, log, trace, &mut self.stash);
-        access.surroundings = self.surroundings.clone();
+        let mut access = Access::new(transaction, scope, budget, log, trace, self.extension, &mut *self.state);
+        access.platform = self.platform.clone();
         access.memory_bytes = limits.call_memory_bytes;
         if let Some(databases) = databases {
             let others_wait = invocation.patience.is_some();
@@ -297,10 +237,12 @@ impl Runtime {
         }
         match result {
             Ok(result) => Ok(CallOutcome { result, cpu, memory_bytes }),
-            Err(Trouble::Failure(failure)) => Err(failure.with("library", &library.name).with("function", function)),
-            Err(Trouble::Lua(error)) => match meaning(&error, &library.name) {
-                Meaning::OutOfMemory => Err(call_memory(&library.name, function, limits.call_memory_bytes)),
-                Meaning::Raised { message, line } => {
+            Err(ScriptError::Failure(failure)) => {
+                Err(failure.with("library", &library.name).with("function", function))
+            }
+            Err(ScriptError::Lua(error)) => match classify(&error, &library.name) {
+                LuaErrorKind::OutOfMemory => Err(call_memory(&library.name, function, limits.call_memory_bytes)),
+                LuaErrorKind::Raised { message, line } => {
                     let failure = call_failed(&library.name, message, line, access.raised);
                     Err(failure.with("library", &library.name).with("function", function))
                 }
@@ -337,7 +279,7 @@ impl Runtime {
 
     /// Collects the garbage of past calls once there is a lot of it. Luau's own collector only runs during calls that allocate a lot of
     /// memory themselves.
-    fn tidy(&mut self) {
+    fn collect_garbage_if_due(&mut self) {
         let Some(machine) = &self.machine else { return };
         let limit = self.limits.call_memory_bytes;
         if !machine.is_collecting() && machine.used_bytes() <= self.idle_bytes + GARBAGE_BYTES.min(limit / 4) {
@@ -380,8 +322,8 @@ fn lowered(limits: Limits, declaration: &ProcedureDeclaration) -> Limits {
 fn loaded<'a>(
     libraries: &'a mut [Compiled],
     library: &LibrarySource,
-    machine: &Machine,
-) -> Result<&'a Function, Trouble> {
+    machine: &VirtualMachine,
+) -> Result<&'a Function, ScriptError> {
     let Some(compiled) = libraries.iter_mut().find(|kept| kept.is(library)) else {
         let problem = format!("{} and what it requires are too large to be kept compiled", library.name);
         return Err(Failure::internal(problem).into());

@@ -12,7 +12,7 @@ use mlua::{Lua, Value};
 pub(crate) const EXACT_INTEGER_MAX: i64 = 1 << 53;
 
 /// Returns the bytes of a string or number; `None` for any other type.
-pub(crate) fn text(lua: &Lua, value: &Value) -> mlua::Result<Option<Bytes>> {
+pub fn text(lua: &Lua, value: &Value) -> mlua::Result<Option<Bytes>> {
     Ok(match value {
         Value::String(string) => Some(Bytes::copy_from_slice(&string.as_bytes())),
         Value::Integer(integer) => Some(Bytes::from(integer.to_string())),
@@ -32,7 +32,7 @@ pub(crate) fn exact_integer(lua: &Lua, integer: i64) -> mlua::Result<Value> {
 }
 
 /// Converts a number without a fraction, or decimal text, to a whole number. Returns `None` for any other value.
-pub(crate) fn integer(value: &Value) -> Option<i64> {
+pub fn integer(value: &Value) -> Option<i64> {
     match value {
         Value::Integer(integer) => Some(*integer),
         Value::Number(0.0) => Some(0),
@@ -42,7 +42,7 @@ pub(crate) fn integer(value: &Value) -> Option<i64> {
 }
 
 /// Returns a value's type for a message. mlua has a separate type for whole numbers, but scripts do not.
-pub(crate) fn type_name(value: &Value) -> &'static str {
+pub fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Integer(_) => "number",
         other => other.type_name(),

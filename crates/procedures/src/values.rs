@@ -21,16 +21,16 @@ use cirrus_proto::{Failure, Reason};
 use mlua::{Lua, Table, Value};
 
 use crate::api::pure::{Context, Returned};
+use crate::errors::ScriptError;
 use crate::path::{Step, shortened};
 use crate::text::{EXACT_INTEGER_MAX, type_name};
-use crate::trouble::Trouble;
 use crate::walk::{Shape, Walk};
 
 /// Number of bytes that each value adds to the size of a result, in addition to the contents of strings.
 const VALUE_BYTES: usize = 8;
 
 /// Converts an argument to Lua.
-pub(crate) fn to_lua(context: &Context, lua: &Lua, value: &LuaValue) -> mlua::Result<Returned> {
+pub fn to_lua(context: &Context, lua: &Lua, value: &LuaValue) -> mlua::Result<Returned> {
     Ok(Returned::Value(match &value.kind {
         None | Some(Kind::Nil(_)) => Value::Nil,
         Some(Kind::Boolean(boolean)) => Value::Boolean(*boolean),
@@ -71,7 +71,7 @@ fn within(context: &Context, lua: &Lua, value: Option<&LuaValue>) -> mlua::Resul
 /// Converts a result. Its size must not exceed `bytes_max`: each value counts as 8 bytes, plus the length if it is a string.
 ///
 /// Fails with [`Reason::ResultTooLarge`], and with [`Reason::ProcedureFailed`] for values that cannot be converted, such as functions.
-pub(crate) fn from_lua(context: &Context, value: &Value, bytes_max: usize) -> Result<LuaValue, Trouble> {
+pub fn from_lua(context: &Context, value: &Value, bytes_max: usize) -> Result<LuaValue, ScriptError> {
     Reader { walk: Walk::new(context, VALUE_DEPTH_MAX), bytes: 0, bytes_max }.value(value)
 }
 
@@ -82,7 +82,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn value(&mut self, value: &Value) -> Result<LuaValue, Trouble> {
+    fn value(&mut self, value: &Value) -> Result<LuaValue, ScriptError> {
         self.count(VALUE_BYTES)?;
         let kind = match value {
             Value::Nil => Kind::Nil(LuaNil {}),
@@ -97,7 +97,7 @@ impl Reader<'_> {
         Ok(LuaValue { kind: Some(kind) })
     }
 
-    fn table(&mut self, table: &Table) -> Result<Kind, Trouble> {
+    fn table(&mut self, table: &Table) -> Result<Kind, ScriptError> {
         let kind = match self.walk.enter(table).map_err(|problem| self.refused(problem))? {
             Shape::Map => self.map(table)?,
             Shape::List(length) => self.list(table, length)?,
@@ -106,7 +106,7 @@ impl Reader<'_> {
         Ok(kind)
     }
 
-    fn list(&mut self, table: &Table, length: usize) -> Result<Kind, Trouble> {
+    fn list(&mut self, table: &Table, length: usize) -> Result<Kind, ScriptError> {
         let mut count = 0;
         for pair in table.pairs::<Value, Value>() {
             self.walk.tick()?;
@@ -129,7 +129,7 @@ impl Reader<'_> {
         Ok(Kind::List(LuaList { values }))
     }
 
-    fn map(&mut self, table: &Table) -> Result<Kind, Trouble> {
+    fn map(&mut self, table: &Table) -> Result<Kind, ScriptError> {
         let mut sorted = BTreeMap::new();
         for pair in table.pairs::<Value, Value>() {
             self.walk.tick()?;
@@ -146,12 +146,12 @@ impl Reader<'_> {
         Ok(Kind::Map(LuaMap { entries }))
     }
 
-    fn bytes(&mut self, bytes: &[u8]) -> Result<Bytes, Trouble> {
+    fn bytes(&mut self, bytes: &[u8]) -> Result<Bytes, ScriptError> {
         self.count(bytes.len())?;
         Ok(Bytes::copy_from_slice(bytes))
     }
 
-    fn count(&mut self, bytes: usize) -> Result<(), Trouble> {
+    fn count(&mut self, bytes: usize) -> Result<(), ScriptError> {
         self.walk.tick()?;
         self.check(bytes)?;
         self.bytes += bytes;
@@ -159,7 +159,7 @@ impl Reader<'_> {
     }
 
     /// Fails if this many more bytes would make the result too large.
-    fn check(&self, more_bytes: usize) -> Result<(), Trouble> {
+    fn check(&self, more_bytes: usize) -> Result<(), ScriptError> {
         let bytes = self.bytes.saturating_add(more_bytes);
         if bytes > self.bytes_max {
             return Err(Failure::too_large(Reason::ResultTooLarge, "result", bytes, self.bytes_max).into());
@@ -167,7 +167,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn stray(&self, key: &Value, kind: &str) -> Trouble {
+    fn stray(&self, key: &Value, kind: &str) -> ScriptError {
         let key = match key {
             Value::String(name) => format!("the key {:?}", shortened(&name.as_bytes())),
             Value::Integer(number) => format!("the key {number}"),
@@ -176,7 +176,7 @@ impl Reader<'_> {
         self.refused(format!("the table would be {kind}, but has {key}"))
     }
 
-    fn refused(&self, problem: impl std::fmt::Display) -> Trouble {
+    fn refused(&self, problem: impl std::fmt::Display) -> ScriptError {
         let message = format!("the procedure's result has no form: {}: {problem}", self.walk.path);
         Failure::new(Reason::ProcedureFailed, message).into()
     }

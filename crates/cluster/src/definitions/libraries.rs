@@ -6,8 +6,8 @@
 //! acknowledgement, therefore, no node runs an older version, and calls need no extra round trip.
 
 use bytes::Bytes;
+use cirrus_devtools::Warning;
 use cirrus_machine::threads;
-use cirrus_procedures::Warning;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{query, query_result, reply};
@@ -156,7 +156,7 @@ static LINTING: Semaphore = Semaphore::const_new(1);
 async fn lint_warnings(source: Bytes) -> Vec<LintWarning> {
     // This cannot fail, since the semaphore is never closed.
     let _permit = LINTING.acquire().await;
-    let warnings = threads::spawn_blocking(move || cirrus_procedures::lint(&source)).await;
+    let warnings = threads::spawn_blocking(move || cirrus_devtools::lint(&source)).await;
     // The linter does not panic, so its task only fails if the node is stopping.
     let warnings = warnings.unwrap_or_default().into_iter();
     let message = |warning: Warning| LintWarning {

@@ -62,7 +62,7 @@ impl CallRunner {
         let lines = context.log_book.lines(shard_id);
         CallRunner {
             shard_id,
-            runtime: Runtime::new(context.limits, rand::random()).with_log(lines.clone()),
+            runtime: Runtime::new(context.limits, &cirrus_tyrant::EXTENSION, rand::random()).with_log(lines.clone()),
             lines,
             catalog: context.catalog.clone(),
             governor: context.governor.clone(),

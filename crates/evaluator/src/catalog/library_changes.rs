@@ -32,17 +32,18 @@ pub(crate) fn upload(
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
     let reads: &dyn Reads = transaction;
-    let inspected = inspect(&request.name, &request.source, transaction.limits(), &|name, named| {
-        let pin = || request.pins.iter().find(|pin| pin.name == name).map(|pin| pin.version);
-        let library = match named.or_else(pin) {
-            Some(number) => version(reads, name, number)?,
-            None => active(reads, name)?.versioned,
-        };
-        let library = library.into_source();
-        let mut found = required(reads, &library)?;
-        found.push(library);
-        Ok(found)
-    })?;
+    let inspected =
+        inspect(&request.name, &request.source, transaction.limits(), &cirrus_tyrant::EXTENSION, &|name, named| {
+            let pin = || request.pins.iter().find(|pin| pin.name == name).map(|pin| pin.version);
+            let library = match named.or_else(pin) {
+                Some(number) => version(reads, name, number)?,
+                None => active(reads, name)?.versioned,
+            };
+            let library = library.into_source();
+            let mut found = required(reads, &library)?;
+            found.push(library);
+            Ok(found)
+        })?;
     let required = |pin: &v1::LibraryPin| inspected.requires.iter().any(|requirement| requirement.written == pin.name);
     if let Some(pin) = request.pins.iter().find(|pin| !required(pin)) {
         let problem = format!("{} does not require {} without a version", request.name, pin.name);

@@ -115,9 +115,9 @@ fn hex_decode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Retur
 }
 
 fn uuid(context: &Context, lua: &Lua, _: &[Value]) -> Result<Returned, Raised> {
-    let uuid = match context.surroundings() {
-        staged if staged.are_staged() => {
-            let bytes = (u128::from(staged.random()) << 64 | u128::from(staged.random())).to_be_bytes();
+    let uuid = match context.platform() {
+        simulated if simulated.is_simulated() => {
+            let bytes = (u128::from(simulated.random()) << 64 | u128::from(simulated.random())).to_be_bytes();
             Builder::from_random_bytes(bytes).into_uuid()
         }
         _ => Uuid::new_v4(),

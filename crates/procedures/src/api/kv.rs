@@ -48,7 +48,8 @@ pub(crate) const OPERATIONS: &[Operation] = &[
     Operation { table: None, name: "now", arguments: 0..=0, returns: 1, run: now },
 ];
 
-pub(super) fn get(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
+/// `kv.get(k)`: returns the value of a key, or nil.
+pub fn get(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
     match access.transaction.get(&key)? {
         Some(value) => one(string(lua, &value.value)?),

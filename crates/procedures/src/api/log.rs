@@ -24,11 +24,11 @@ pub(super) const OPERATIONS: &[Operation] = &[
     Operation::internal("log", 0..=ARGUMENTS_MAX, 0, info),
 ];
 
-pub(super) fn debug(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
+fn debug(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     write(access, lua, LogLevel::Debug, arguments)
 }
 
-pub(super) fn info(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
+fn info(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     write(access, lua, LogLevel::Info, arguments)
 }
 
@@ -36,11 +36,12 @@ fn warn(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     write(access, lua, LogLevel::Warn, arguments)
 }
 
-pub(super) fn error(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
+fn error(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     write(access, lua, LogLevel::Error, arguments)
 }
 
-fn write(access: &mut Access<'_, '_>, lua: &Lua, level: LogLevel, arguments: &[Value]) -> Answer {
+/// Writes the arguments as one line.
+pub fn write(access: &mut Access<'_, '_>, lua: &Lua, level: LogLevel, arguments: &[Value]) -> Answer {
     if !access.log.has_room() {
         return one(None);
     }

@@ -1,4 +1,4 @@
-//! The functions that procedures can call: the modern ones ([`kv`], [`sql`], [`log`]), Tokyo Tyrant's ([`tyrant`]), and functions that do
+//! The functions that procedures can call: the modern ones ([`kv`], [`sql`], [`log`]), those of an [`extension`], and functions that do
 //! not access keys ([`pure`]).
 //!
 //! The first two groups are lists of [`Operation`]s. Each virtual machine binds every operation to a Lua function once. While a call runs,
@@ -6,14 +6,16 @@
 //! shard.
 
 mod crypto;
+pub(crate) mod extension;
 mod json;
 pub(crate) mod kv;
-mod log;
+pub(crate) mod log;
 pub(crate) mod pure;
+pub(crate) mod registry;
 pub(crate) mod sql;
 mod status;
-pub(crate) mod tyrant;
 
+use std::any::Any;
 use std::fmt;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::time::Instant;
@@ -23,42 +25,36 @@ use cirrus_engine::{Transaction, Value as Stored};
 use cirrus_proto::{Failure, Reason};
 use mlua::{Function, Lua, MultiValue, Table, Value};
 
+use crate::api::extension::{Extension, ExtensionState};
 use crate::api::sql::Sql;
-use crate::api::tyrant::iteration::Cursor;
-use crate::api::tyrant::pages::{Pages, Space};
-use crate::api::tyrant::regex::Pattern;
-use crate::api::tyrant::stash::Stash;
-use crate::budget::CpuBudget;
 use crate::call_log::CallLog;
+use crate::platform::Platform;
 use crate::scope::KeyScope;
-use crate::surroundings::Surroundings;
 use crate::text::{text, type_name};
 use crate::trace::{self, Trace};
-use crate::unprotected::unprotected;
+use crate::vm::budget::CpuBudget;
+use crate::vm::unprotected::unprotected;
 
 /// The running call's access to its shard.
-pub(crate) struct Access<'a, 'v> {
-    pub(crate) transaction: &'a mut Transaction<'v>,
-    pub(crate) scope: &'a dyn KeyScope,
-    pub(crate) budget: &'a CpuBudget,
-    pub(crate) log: CallLog<'a>,
+pub struct Access<'a, 'v> {
+    /// The call's reads and writes.
+    pub transaction: &'a mut Transaction<'v>,
+    /// The keys that the call may use.
+    pub scope: &'a dyn KeyScope,
+    /// The call's CPU time.
+    pub budget: &'a CpuBudget,
+    /// The call's log lines.
+    pub log: CallLog<'a>,
     /// The shard's databases; `None` if the call cannot use SQL.
-    pub(crate) sql: Option<Sql<'a>>,
+    pub sql: Option<Sql<'a>>,
     /// Maximum size of a buffer outside Lua's heap, in bytes. This equals the call's memory limit.
-    pub(crate) memory_bytes: usize,
-    /// Tokyo Tyrant's stash, a map in memory that all calls on this shard share.
-    stash: &'a mut Stash,
+    pub memory_bytes: usize,
+    extension: &'a Extension,
+    state: &'a mut dyn ExtensionState,
     /// The call's global variables, once its library has been loaded.
-    pub(crate) environment: Option<Table>,
+    pub environment: Option<Table>,
     /// The clock and the random numbers: the node's, or simulated ones in a test.
-    pub(crate) surroundings: Surroundings,
-    /// The position from which `_iternext` continues.
-    pub(crate) iterator: Cursor,
-    /// The pattern that `_regex` compiled last.
-    pattern: Option<Pattern>,
-    /// The pages of pairs that the call's loops have read in advance. Each write to a key or to the stash is recorded here, so that a loop
-    /// notices if its page is stale.
-    pub(crate) pages: Pages,
+    pub platform: Platform,
     /// The last failure that an operation raised, and its text as the script saw it. If the call's final error message ends with this text,
     /// the call fails with this failure's reason.
     pub(crate) raised: Option<(String, Failure)>,
@@ -72,13 +68,15 @@ pub(crate) struct Access<'a, 'v> {
 }
 
 impl<'a, 'v> Access<'a, 'v> {
-    pub(crate) fn new(
+    /// Creates the access for a call without SQL. `state` must come from `extension`.
+    pub fn new(
         transaction: &'a mut Transaction<'v>,
         scope: &'a dyn KeyScope,
         budget: &'a CpuBudget,
         log: CallLog<'a>,
         trace: Option<&'a Trace>,
-        stash: &'a mut Stash,
+        extension: &'a Extension,
+        state: &'a mut dyn ExtensionState,
     ) -> Self {
         Access {
             memory_bytes: transaction.limits().call_memory_bytes,
@@ -87,12 +85,10 @@ impl<'a, 'v> Access<'a, 'v> {
             budget,
             log,
             sql: None,
-            stash,
+            extension,
+            state,
             environment: None,
-            surroundings: Surroundings::default(),
-            iterator: Cursor::default(),
-            pattern: None,
-            pages: Pages::default(),
+            platform: Platform::default(),
             raised: None,
             fault: None,
             trace,
@@ -104,18 +100,18 @@ impl<'a, 'v> Access<'a, 'v> {
     /// Checks that the call may change a key, and notes the change for the scans that are under way. Every write to a key begins here.
     fn begin_write(&mut self, key: &[u8]) -> Result<(), Failure> {
         self.scope.check_write(key)?;
-        self.pages.write(Space::Keys, key);
+        self.state.note_write(key);
         Ok(())
     }
 
     /// Stores a value: see [`Transaction::put`].
-    fn put(&mut self, key: Bytes, value: Bytes, expires_at_ms: u64, flags: u32) -> Result<u64, Failure> {
+    pub fn put(&mut self, key: Bytes, value: Bytes, expires_at_ms: u64, flags: u32) -> Result<u64, Failure> {
         self.begin_write(&key)?;
         self.transaction.put(key, value, expires_at_ms, flags)
     }
 
     /// Appends to the stored value, keeping its expiry and flags. Returns the new size, in bytes.
-    fn append(&mut self, key: Bytes, tail: Bytes) -> Result<usize, Failure> {
+    pub fn append(&mut self, key: Bytes, tail: Bytes) -> Result<usize, Failure> {
         let (value, expires_at_ms, flags) = match self.transaction.get(&key)? {
             Some(found) => (Bytes::from([found.value, tail].concat()), found.expires_at_ms, found.flags),
             None => (tail, 0, 0),
@@ -126,13 +122,13 @@ impl<'a, 'v> Access<'a, 'v> {
     }
 
     /// Removes a key: see [`Transaction::delete`].
-    fn delete(&mut self, key: &[u8]) -> Result<Option<Stored>, Failure> {
+    pub fn delete(&mut self, key: &[u8]) -> Result<Option<Stored>, Failure> {
         self.begin_write(key)?;
         self.transaction.delete(key)
     }
 
     /// Visits the live pairs with `start <= key < end` in byte order, as long as `visit` returns true and the call has CPU time left.
-    fn scan(
+    pub fn scan(
         &self,
         start: &[u8],
         end: Option<&[u8]>,
@@ -148,17 +144,16 @@ impl<'a, 'v> Access<'a, 'v> {
         Ok(())
     }
 
-    /// Returns the stash, which all calls on this shard share. Read-only calls cannot use it, since they may run on any replica, where the
-    /// stash has other contents or none.
-    fn stash(&mut self) -> Result<&mut Stash, Failure> {
-        match self.transaction.is_read_only() {
-            true => Err(Failure::new(Reason::ReadOnly, "a read-only procedure cannot use the stash")),
-            false => self.scope.check_stash().map(|()| &mut *self.stash),
-        }
+    /// Returns the extension's state.
+    ///
+    /// Fails with INTERNAL if the state has another type.
+    pub fn state<S: ExtensionState>(&mut self) -> Result<&mut S, Failure> {
+        let state: &mut dyn Any = &mut *self.state;
+        state.downcast_mut().ok_or_else(|| Failure::internal("the runtime has the state of another extension"))
     }
 
     /// Converts a key argument. Checks that the key is neither empty nor too long, and that it belongs to this shard.
-    pub(crate) fn key(&self, lua: &Lua, value: &Value) -> Result<Bytes, Raised> {
+    pub fn key(&self, lua: &Lua, value: &Value) -> Result<Bytes, Raised> {
         let key = expect_text(lua, "key", value)?;
         let limit = self.transaction.limits().key_bytes;
         if key.is_empty() {
@@ -172,12 +167,12 @@ impl<'a, 'v> Access<'a, 'v> {
     }
 
     /// Runs one operation for the script. Returns three values: the error to raise, or nil, and the two results of the operation.
-    pub(crate) fn enter(&mut self, lua: &Lua, mut arguments: MultiValue) -> mlua::Result<(Value, Value, Value)> {
+    pub fn enter(&mut self, lua: &Lua, mut arguments: MultiValue) -> mlua::Result<(Value, Value, Value)> {
         let index = match arguments.pop_front() {
             Some(Value::Integer(index)) => index as usize,
             _ => usize::MAX,
         };
-        let Some(operation) = operation(index) else {
+        let Some(operation) = registry::operation(self.extension, index) else {
             return Err(mlua::Error::runtime("no such operation"));
         };
         // If the trace is full, do not spend time on further steps.
@@ -224,14 +219,14 @@ impl<'a, 'v> Access<'a, 'v> {
     }
 }
 
-/// The "table" of operations that scripts cannot use. Only this crate's own Lua code uses them: `prelude.luau` and `tyrant.luau`.
+/// The "table" of operations that scripts cannot use. Only `prelude.luau` and an extension's own Lua code use them.
 pub(crate) const INTERNAL: &str = "(internal)";
 
 /// The end of a range of argument counts that has no maximum.
-pub(crate) const MANY: usize = usize::MAX;
+pub const MANY: usize = usize::MAX;
 
 /// A function that procedures can call.
-pub(crate) struct Operation {
+pub struct Operation {
     /// The global table that contains the function; `None` for a global function.
     pub(crate) table: Option<&'static str>,
     pub(crate) name: &'static str,
@@ -241,16 +236,17 @@ pub(crate) struct Operation {
     run: Run,
 }
 
-type Run = fn(&mut Access<'_, '_>, &Lua, &[Value]) -> Answer;
+/// Runs an operation with its arguments, whose number has been checked.
+pub type Run = fn(&mut Access<'_, '_>, &Lua, &[Value]) -> Answer;
 
 impl Operation {
     /// Describes a global function with one result.
-    const fn global(name: &'static str, arguments: RangeInclusive<usize>, run: Run) -> Operation {
+    pub const fn global(name: &'static str, arguments: RangeInclusive<usize>, run: Run) -> Operation {
         Operation { table: None, name, arguments, returns: 1, run }
     }
 
-    /// Describes an operation that only this crate's own Lua code can use.
-    const fn internal(name: &'static str, arguments: RangeInclusive<usize>, returns: u8, run: Run) -> Operation {
+    /// Describes an operation that only the Lua code of this crate or of an extension can use.
+    pub const fn internal(name: &'static str, arguments: RangeInclusive<usize>, returns: u8, run: Run) -> Operation {
         Operation { table: Some(INTERNAL), name, arguments, returns, run }
     }
 
@@ -263,49 +259,26 @@ impl Operation {
     }
 }
 
-fn groups() -> impl Iterator<Item = &'static [Operation]> {
-    let modern = [kv::OPERATIONS, log::OPERATIONS, status::OPERATIONS];
-    modern.into_iter().chain(tyrant::GROUPS).chain([sql::OPERATIONS])
-}
-
-/// Returns all operations. The Lua functions refer to operations by their positions in this list.
-pub(crate) fn operations() -> impl Iterator<Item = &'static Operation> {
-    groups().flatten()
-}
-
-/// Returns the functions that scripts can call and that check their number of arguments. Each comes with its table, its name, and the
-/// allowed numbers of arguments.
-pub(crate) fn signatures() -> impl Iterator<Item = (Option<&'static str>, &'static str, RangeInclusive<usize>)> {
-    let operations = operations().filter(|operation| operation.table != Some(INTERNAL));
-    let operations = operations.map(|operation| (operation.table, operation.name, operation.arguments.clone()));
-    let pure = pure::functions().map(|function| (function.table, function.name, function.arguments.clone()));
-    let scripted = tyrant::SCRIPTED.iter().map(|(name, arguments)| (None, *name, arguments.clone()));
-    operations.chain(pure).chain(scripted)
-}
-
-fn operation(mut index: usize) -> Option<&'static Operation> {
-    for group in groups() {
-        match group.get(index) {
-            Some(operation) => return Some(operation),
-            None => index = index.checked_sub(group.len())?,
-        }
-    }
-    None
-}
-
 /// The results of an operation. For most operations, the second is nil.
-type Answer = Result<(Value, Value), Raised>;
+pub type Answer = Result<(Value, Value), Raised>;
 
-fn one(value: impl Into<Option<Value>>) -> Answer {
+/// Returns a single result.
+#[inline]
+pub fn one(value: impl Into<Option<Value>>) -> Answer {
     Ok((value.into().unwrap_or(Value::Nil), Value::Nil))
 }
 
 /// The reason why an operation did not succeed.
-pub(crate) enum Raised {
+pub enum Raised {
     /// The engine or the shard's scope refused the operation. The script can catch this error.
     Failure(Failure),
     /// The script itself raised this failure. If it catches the error, it gets `text`.
-    Status { text: String, failure: Failure },
+    Status {
+        /// The error as the script sees it.
+        text: String,
+        /// The error as the client sees it.
+        failure: Failure,
+    },
     /// The script passed wrong arguments.
     Misuse(String),
     /// An error from Luau: out of memory or time.
@@ -342,7 +315,7 @@ fn check_argument_count(expected: &RangeInclusive<usize>, count: usize) -> Resul
 }
 
 /// Returns the expected number of arguments in words, for error messages.
-pub(crate) fn argument_count(expected: &RangeInclusive<usize>) -> String {
+pub fn argument_count(expected: &RangeInclusive<usize>) -> String {
     match (*expected.start(), *expected.end()) {
         (1, 1) => "1 argument".to_owned(),
         (1, MANY) => "at least 1 argument".to_owned(),
@@ -353,17 +326,18 @@ pub(crate) fn argument_count(expected: &RangeInclusive<usize>) -> String {
 }
 
 /// Returns the bytes of a string or number argument.
-fn expect_text(lua: &Lua, name: &str, value: &Value) -> Result<Bytes, Raised> {
+pub fn expect_text(lua: &Lua, name: &str, value: &Value) -> Result<Bytes, Raised> {
     text(lua, value)?
         .ok_or_else(|| Raised::Misuse(format!("{name} must be a string or a number, got {}", type_name(value))))
 }
 
-fn string(lua: &Lua, bytes: &[u8]) -> Result<Value, Raised> {
+/// Creates a Lua string.
+pub fn string(lua: &Lua, bytes: &[u8]) -> Result<Value, Raised> {
     Ok(Value::String(unprotected(lua, bytes.len(), || lua.create_string(bytes))?))
 }
 
 /// Returns the first key after all keys that begin with `prefix`; `None` if there is none.
-fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|&byte| byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();
     end[last] += 1;
@@ -372,7 +346,8 @@ fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
 
 /// Fails if the CPU time is used up. Rust functions that may run for a long time must call this regularly, since Luau only interrupts Lua
 /// code.
-fn check_budget(budget: &CpuBudget) -> mlua::Result<()> {
+#[inline]
+pub fn check_budget(budget: &CpuBudget) -> mlua::Result<()> {
     if budget.is_exhausted() {
         return Err(mlua::Error::runtime("out of CPU time"));
     }
@@ -380,10 +355,10 @@ fn check_budget(budget: &CpuBudget) -> mlua::Result<()> {
 }
 
 /// Number of bytes that are processed between two checks of the clock. MD5 takes about a tenth of a millisecond for them.
-const PIECE_BYTES: usize = 64 * 1024;
+pub const PIECE_BYTES: usize = 64 * 1024;
 
 /// Passes bytes to `take` piece by piece, as long as the call has CPU time left.
-fn in_pieces(budget: &CpuBudget, bytes: &[u8], mut take: impl FnMut(&[u8])) -> mlua::Result<()> {
+pub fn in_pieces(budget: &CpuBudget, bytes: &[u8], mut take: impl FnMut(&[u8])) -> mlua::Result<()> {
     for piece in bytes.chunks(PIECE_BYTES) {
         check_budget(budget)?;
         take(piece);
@@ -392,7 +367,7 @@ fn in_pieces(budget: &CpuBudget, bytes: &[u8], mut take: impl FnMut(&[u8])) -> m
 }
 
 /// Returns the value of a hexadecimal digit in upper or lower case.
-fn hex_value(digit: u8) -> Option<u8> {
+pub fn hex_value(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).map(|value| value as u8)
 }
 

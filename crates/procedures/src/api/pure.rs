@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use mlua::{Function, IntoLua, Lua, MultiValue, Table, Value};
 
-use super::{Raised, check_argument_count, check_budget, crypto, define, json, sql};
-use crate::budget::CpuBudget;
-use crate::surroundings::Surroundings;
-use crate::trouble::OUT_OF_MEMORY;
+use super::{Raised, check_argument_count, check_budget, define};
+use crate::errors::OUT_OF_MEMORY;
+use crate::platform::Platform;
+use crate::vm::budget::CpuBudget;
 
 /// The name of [`Context::array`] in the virtual machine's registry.
 const ARRAY: &str = "json.array";
@@ -22,11 +22,11 @@ const ARRAY: &str = "json.array";
 pub(crate) struct Bounds {
     pub(crate) budget: Arc<CpuBudget>,
     pub(crate) memory_bytes: AtomicUsize,
-    pub(crate) surroundings: Surroundings,
+    pub(crate) platform: Platform,
 }
 
 /// The data that all these functions share within one virtual machine.
-pub(crate) struct Context {
+pub struct Context {
     bounds: Arc<Bounds>,
     /// The metatable that marks a table as a JSON array.
     pub(crate) array: Table,
@@ -39,8 +39,8 @@ impl Context {
         &self.bounds.budget
     }
 
-    pub(super) fn surroundings(&self) -> &Surroundings {
-        &self.bounds.surroundings
+    pub(super) fn platform(&self) -> &Platform {
+        &self.bounds.platform
     }
 
     pub(crate) fn check_budget(&self) -> mlua::Result<()> {
@@ -88,7 +88,7 @@ impl Context {
 }
 
 /// A function that does not access keys.
-pub(super) struct PureFunction {
+pub(crate) struct PureFunction {
     /// The global table that contains the function; `None` for a global function.
     pub(super) table: Option<&'static str>,
     pub(super) name: &'static str,
@@ -96,39 +96,36 @@ pub(super) struct PureFunction {
     pub(super) run: fn(&Context, &Lua, &[Value]) -> Result<Returned, Raised>,
 }
 
-/// Returns all functions that do not access keys.
-pub(super) fn functions() -> impl Iterator<Item = &'static PureFunction> {
-    json::FUNCTIONS.iter().chain(crypto::FUNCTIONS).chain(sql::FUNCTIONS)
-}
-
 /// Creates a table that is marked as a JSON array, so that it remains a list if it is empty.
-pub(super) fn list(lua: &Lua) -> mlua::Result<Table> {
+pub fn list(lua: &Lua) -> mlua::Result<Table> {
     let list = lua.create_table()?;
     list.set_metatable(Some(lua.named_registry_value(ARRAY)?))?;
     Ok(list)
 }
 
 /// A result for the script.
-pub(crate) enum Returned {
+pub enum Returned {
+    /// Any value that mlua can represent.
     Value(Value),
     /// An integer that a double cannot hold exactly. It becomes Luau's type `integer`.
     Integer(i64),
 }
 
-/// Defines all functions. [`Context::enter`] runs them, and returns errors as values. `wrap` creates the functions that scripts call, which
-/// raise these errors.
+/// Defines these functions. [`Context::enter`] runs them, and returns errors as values. `wrap` creates the functions that scripts call,
+/// which raise these errors.
 pub(crate) fn install(
     lua: &Lua,
     globals: &Table,
     wrap: &Function,
     place: &Function,
     bounds: &Arc<Bounds>,
+    functions: impl Iterator<Item = &'static PureFunction>,
 ) -> mlua::Result<Arc<Context>> {
     let array = lua.create_table()?;
     array.set_readonly(true);
     lua.set_named_registry_value(ARRAY, &array)?;
     let context = Arc::new(Context { bounds: Arc::clone(bounds), array, place: place.clone() });
-    for function in functions() {
+    for function in functions {
         let context = Arc::clone(&context);
         let run = lua.create_function(move |lua, arguments: MultiValue| context.enter(function, lua, arguments))?;
         let wrapped: Function = wrap.call(run)?;

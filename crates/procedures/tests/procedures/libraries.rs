@@ -4,13 +4,14 @@ use bytes::Bytes;
 use cirrus_procedures::{LibrarySource, Requirement, inspect};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
+use cirrus_tyrant::EXTENSION;
 
 use crate::shard::Shard;
 
 fn exports(source: &[u8]) -> Result<Vec<String>, Failure> {
     // This is enough time to load a library on a slow machine.
     let limits = Limits { call_cpu_ms: 1000, ..Limits::DEFAULT };
-    inspect("counters", source, &limits, &nothing).map(|inspected| inspected.functions)
+    inspect("counters", source, &limits, &EXTENSION, &nothing).map(|inspected| inspected.functions)
 }
 
 /// Resolves requirements in a catalog without libraries.
@@ -110,12 +111,12 @@ fn deeply_nested_sources_are_refused_and_not_a_stack_overflow() {
 #[test]
 fn names_are_checked() {
     for name in ["", "a.b", "a b", "ä", &"x".repeat(65)] {
-        let failure = inspect(name, b"function a() end", &Limits::DEFAULT, &nothing).unwrap_err();
+        let failure = inspect(name, b"function a() end", &Limits::DEFAULT, &EXTENSION, &nothing).unwrap_err();
         assert_eq!(failure.reason, Reason::InvalidField, "{name:?}");
         assert_eq!(failure.metadata["field"], "name");
     }
     for name in ["a", "A-b_9", &"x".repeat(64)] {
-        assert!(inspect(name, b"function a() end", &Limits::DEFAULT, &nothing).is_ok(), "{name:?}");
+        assert!(inspect(name, b"function a() end", &Limits::DEFAULT, &EXTENSION, &nothing).is_ok(), "{name:?}");
     }
 }
 
@@ -171,7 +172,7 @@ fn what_a_library_requires_is_pinned_at_its_upload() {
         ("pcall(require, 'text') function a() end", &[("text", 2)]),
     ];
     for (source, expected) in cases {
-        let inspected = inspect("counters", source.as_bytes(), &Limits::DEFAULT, &resolve).unwrap();
+        let inspected = inspect("counters", source.as_bytes(), &Limits::DEFAULT, &EXTENSION, &resolve).unwrap();
         let pins: Vec<_> = inspected.requires.iter().map(|pin| (pin.written.as_str(), pin.version)).collect();
         assert_eq!(pins, *expected, "{source}");
         assert_eq!(inspected.functions, ["a"], "{source}");
@@ -194,7 +195,7 @@ fn a_library_that_cannot_be_required_refuses_the_upload() {
         // Requiring the same version of a library several times counts as one requirement.
         (&many, "counters exports nothing"),
     ] {
-        let failure = inspect("counters", source.as_bytes(), &Limits::DEFAULT, &resolve).unwrap_err();
+        let failure = inspect("counters", source.as_bytes(), &Limits::DEFAULT, &EXTENSION, &resolve).unwrap_err();
         assert_eq!(failure.reason, Reason::LibraryInvalid, "{source}");
         assert!(failure.message.starts_with(expected), "{source}: {}", failure.message);
     }
@@ -204,7 +205,7 @@ fn a_library_that_cannot_be_required_refuses_the_upload() {
         let source = Bytes::from_static(b"function f() end");
         Ok(vec![LibrarySource { name: name.to_owned(), version: version.unwrap_or(1), source, requires: Vec::new() }])
     };
-    let failure = inspect("counters", endless.as_bytes(), &Limits::DEFAULT, &all).unwrap_err();
+    let failure = inspect("counters", endless.as_bytes(), &Limits::DEFAULT, &EXTENSION, &all).unwrap_err();
     assert!(failure.message.contains("requires more than 16 libraries"), "{}", failure.message);
 }
 

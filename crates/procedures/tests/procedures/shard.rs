@@ -14,6 +14,8 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{LuaValue, ProcedureDeclaration};
 use cirrus_proto::{Failure, Reason};
 
+use super::EXTENSION;
+
 pub(crate) struct Shard {
     view: MemoryView,
     head: ShardHead,
@@ -67,7 +69,7 @@ impl Shard {
             view,
             head,
             limits,
-            runtime: Runtime::new(limits, 0),
+            runtime: Runtime::new(limits, &EXTENSION, 0),
             versions: Vec::new(),
             effects: 0,
             cpu: Duration::ZERO,
@@ -122,7 +124,7 @@ impl Shard {
     ) -> Result<LuaValue, Failure> {
         let library = self.library(source);
         let resolve = |_: &str, _| Err(Failure::internal("nothing is required here"));
-        let declarations = inspect("lib", &library.source, &self.limits, &resolve)?.declarations;
+        let declarations = inspect("lib", &library.source, &self.limits, &EXTENSION, &resolve)?.declarations;
         let declaration = declarations.iter().find(|declaration| declaration.name == function);
         match self.invoke(&library, &[], function, declaration, arguments, true)? {
             CallResult::Value(value) => Ok(value),
@@ -257,6 +259,7 @@ pub(crate) fn answers(cases: &[(&str, &str)]) {
 }
 
 /// Runs bodies that each use a function wrongly, and compares the errors.
+#[allow(dead_code, reason = "the tests of `cirrus-tyrant` share this file")]
 pub(crate) fn misuses(cases: &[(&str, &str)]) {
     let mut shard = Shard::new();
     for (body, expected) in cases {

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use cirrus_procedures::{LibrarySource, TYPES, Warning, inspect, testing};
+use cirrus_devtools::{TYPES, Warning, testing};
+use cirrus_procedures::{LibrarySource, inspect};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use serde_json::{Value, json};
@@ -65,9 +66,9 @@ pub(super) fn run(format: Format, paths: &[PathBuf]) -> Outcome {
 /// reason.
 fn warnings(name: &str, source: &[u8]) -> Vec<Warning> {
     if is_test(name) {
-        return cirrus_procedures::lint_test(source);
+        return cirrus_devtools::lint_test(source);
     }
-    let mut warnings = cirrus_procedures::lint(source);
+    let mut warnings = cirrus_devtools::lint(source);
     if warnings.iter().any(|warning| warning.code == "syntax-error") {
         return warnings;
     }
@@ -76,7 +77,7 @@ fn warnings(name: &str, source: &[u8]) -> Vec<Warning> {
     let resolve = |name: &str, _: Option<u64>| -> Result<Vec<LibrarySource>, Failure> {
         Err(Failure::new(Reason::LibraryNotFound, format!("{name} is looked for at the upload")))
     };
-    if let Err(failure) = inspect(name, source, &Limits::DEFAULT, &resolve)
+    if let Err(failure) = inspect(name, source, &Limits::DEFAULT, &cirrus_tyrant::EXTENSION, &resolve)
         && !failure.metadata.contains_key("required")
     {
         let line = failure.metadata.get("line").and_then(|line| line.parse().ok());

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 
 use cirrus_client::v1::{Library, ListLibrariesResponse, UploadLibraryRequest};
 use cirrus_client::{ClientError, Failure, Reason};
-use cirrus_procedures::shipped;
+use cirrus_devtools::shipped;
 use serde_json::{Map, Value, json};
 
 use crate::arguments::{Author, Format, Global, LibraryName, ProcedureCommand};

@@ -59,8 +59,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use bytes::Bytes;
-    use cirrus_procedures::Linker;
-    use cirrus_procedures::testing::{TestFile, TestSettings, run_tests};
+    use cirrus_devtools::Linker;
+    use cirrus_devtools::testing::{TestFile, TestSettings, run_tests};
 
     #[test]
     fn what_is_written_passes_its_tests() {

@@ -43,7 +43,7 @@ impl Shard {
             state: MemoryView::new(),
             head,
             limits,
-            runtime: Runtime::new(limits, 0),
+            runtime: Runtime::new(limits, &cirrus_tyrant::EXTENSION, 0),
             sql: SqlCommands::new(Owner::Queries, sql, Schemas::Fixed(Default::default())),
             version: 0,
             read_only: false,

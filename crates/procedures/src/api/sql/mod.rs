@@ -20,7 +20,7 @@ use bytes::Bytes;
 use cirrus_proto::{Failure, Reason};
 use mlua::{Lua, Value};
 
-use self::request::Asked;
+use self::request::ParsedRequest;
 use super::pure::{Context, PureFunction, Returned};
 use super::{Access, Answer, MANY, Operation, Raised, expect_text, one};
 use crate::databases::{SqlDatabases, SqlRequest};
@@ -34,15 +34,16 @@ pub(super) const FUNCTIONS: &[PureFunction] =
     &[PureFunction { table: Some("sql"), name: "blob", arguments: 1..=1, run: blob }];
 
 /// The databases that a call can use, and the facts about the call that its SQL requests need.
-pub(crate) struct Sql<'a> {
-    pub(crate) databases: &'a mut dyn SqlDatabases,
+pub struct Sql<'a> {
+    /// Runs the requests.
+    pub databases: &'a mut dyn SqlDatabases,
     /// Needed to create Lua values, and to check the call's limits.
-    pub(crate) context: &'a Context,
+    pub context: &'a Context,
     /// The call's key, which determines the default user; `None` outside a call.
-    pub(crate) key: Option<&'a Bytes>,
+    pub key: Option<&'a Bytes>,
     /// Whether other tasks are waiting for the call's thread. If so, the call is stopped at its first SQL request and repeated on a
     /// separate thread, since SQL could keep this one busy for too long.
-    pub(crate) others_wait: bool,
+    pub others_wait: bool,
 }
 
 fn execute(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
@@ -61,8 +62,8 @@ fn run(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], read_only: b
         access.budget.exhaust();
         return Err(out_of_time());
     }
-    let Asked { database, statements, is_list } =
-        Asked::read(lua, sql.context, access.transaction.limits(), sql.key, arguments)?;
+    let ParsedRequest { database, statements, is_list } =
+        ParsedRequest::read(lua, sql.context, access.transaction.limits(), sql.key, arguments)?;
     if access.trace.is_some() {
         access.described = Some(request::description(&database, &statements));
     }

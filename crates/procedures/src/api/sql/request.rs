@@ -33,14 +33,14 @@ const TEXT_CHARS: usize = 200;
 /// Maximum number of parameters in a description.
 const PARAMETERS_TOLD: usize = 16;
 
-pub(super) struct Asked {
+pub(super) struct ParsedRequest {
     pub(super) database: SqlDatabase,
     pub(super) statements: Vec<SqlStatement>,
     /// Whether the statements were given as a list. If so, the results are a list, too.
     pub(super) is_list: bool,
 }
 
-impl Asked {
+impl ParsedRequest {
     /// Reads an operation's arguments. `key` is the call's key.
     pub(super) fn read(
         lua: &Lua,
@@ -48,7 +48,7 @@ impl Asked {
         limits: &Limits,
         key: Option<&Bytes>,
         arguments: &[Value],
-    ) -> Result<Asked, Raised> {
+    ) -> Result<ParsedRequest, Raised> {
         let database = database(lua, key, &arguments[0])?;
         let mut reader = Reader { context, bytes: 0, bytes_max: limits.write_set_bytes, ticks: Ticks::default() };
         let (statements, is_list) = match &arguments[1] {
@@ -58,7 +58,7 @@ impl Asked {
             }
             text => (vec![reader.statement(text, &arguments[2..])?], false),
         };
-        Ok(Asked { database, statements, is_list })
+        Ok(ParsedRequest { database, statements, is_list })
     }
 }
 

@@ -16,7 +16,7 @@ use std::process::ExitCode;
 
 use cirrus_client::Client;
 use cirrus_client::v1::Library;
-use cirrus_procedures::Warning;
+use cirrus_devtools::Warning;
 use serde_json::{Value, json};
 use similar::{ChangeTag, TextDiff};
 
@@ -25,8 +25,7 @@ use crate::arguments::{DeployArguments, Format, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::library_directory::LibraryDirectory;
 use crate::library_tests::{self, Progress, TestOptions, TestRun};
-use crate::output;
-use crate::schema_directory;
+use crate::{output, schema_directory};
 use plan::{Change, Planned};
 use rollout::Deployed;
 use schemas::PlannedSchema;
@@ -136,7 +135,7 @@ async fn changed_lines(client: &Client, plan: &[Planned]) -> Result<Vec<(usize, 
 /// Lints a library, and returns the warnings. Skips libraries whose source has not changed.
 fn warnings(library: &Planned) -> Vec<Warning> {
     match library.change {
-        Change::New | Change::Source => cirrus_procedures::lint(&library.source),
+        Change::New | Change::Source => cirrus_devtools::lint(&library.source),
         Change::Requires(_) | Change::None => Vec::new(),
     }
 }

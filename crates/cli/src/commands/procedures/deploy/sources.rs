@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use cirrus_client::{Client, ClientError, Failure, Reason};
-use cirrus_procedures::testing::TestSettings;
-use cirrus_procedures::{LibrarySources, Linker, Requirement};
+use cirrus_devtools::testing::TestSettings;
+use cirrus_devtools::{LibrarySources, Linker};
+use cirrus_procedures::Requirement;
 
 use crate::failure::CommandError;
 use crate::library_directory::LibraryDirectory;

@@ -1,0 +1,227 @@
+//! The shards of a test, in memory. All their keys are in one store, but each call sees only those of its shard.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use cirrus_engine::{MemoryView, Moment, ShardHead, Transaction, View, ViewError, Visit};
+use cirrus_procedures::extension::{Access, ExtensionState};
+use cirrus_procedures::sandbox::{CallLog, Platform, Sql, VirtualMachine};
+use cirrus_procedures::{
+    Arguments, CallResult, Invocation, KeyScope as _, Runtime, ShardScope, SqlDatabases, Step, Trace,
+};
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, Table};
+use cirrus_proto::name::{ProcedureName, is_name};
+use cirrus_proto::routing::shard_of_key;
+use cirrus_proto::v1::{CallRequest, SlotRange};
+use cirrus_tyrant::EXTENSION;
+use mlua::{Lua, MultiValue, Table as LuaTable, Value};
+
+use super::TestSettings;
+use super::report::TestWrite;
+use crate::sources::{Linked, Linker};
+
+/// The time at which a test's clock begins: 2026-01-01T00:00:00Z, in Unix milliseconds.
+pub(super) const CLOCK_BEGINS_MS: u64 = 1_767_225_600_000;
+
+/// Maximum number of log lines to keep for each test.
+const OUTPUT_LINES_MAX: usize = 1000;
+
+/// The shards, and the runtimes that run their calls.
+pub(super) struct Shards<'a> {
+    linker: &'a Linker<'a>,
+    settings: &'a TestSettings,
+    platform: Platform,
+    state: MemoryView,
+    /// The clock and the latest version number. All shards share them, so versions are unique across all keys.
+    head: ShardHead,
+    runtimes: BTreeMap<u32, Runtime>,
+    /// The databases of all shards.
+    databases: Option<Box<dyn SqlDatabases>>,
+    /// The state of Tokyo Tyrant's functions when a test uses them directly, instead of in a call.
+    own: Box<dyn ExtensionState>,
+    /// Lines that the test and its calls have logged or printed.
+    pub(super) output: Vec<String>,
+}
+
+/// The outcome of a call.
+pub(super) struct CallReport {
+    pub(super) outcome: Result<CallResult, Failure>,
+    pub(super) steps: Vec<Step>,
+    pub(super) writes: Vec<TestWrite>,
+}
+
+impl<'a> Shards<'a> {
+    pub(super) fn new(linker: &'a Linker<'a>, settings: &'a TestSettings, platform: Platform) -> Self {
+        let mut head = ShardHead::default();
+        head.advance_to(Moment { now_ms: CLOCK_BEGINS_MS });
+        Shards {
+            linker,
+            settings,
+            platform,
+            state: MemoryView::new(),
+            head,
+            runtimes: BTreeMap::new(),
+            databases: settings.databases.as_ref().map(|make| make()),
+            own: (EXTENSION.new_state)(),
+            output: Vec::new(),
+        }
+    }
+
+    /// Advances the clock, and returns the new time.
+    pub(super) fn advance(&mut self, by_ms: u64) -> u64 {
+        self.head.advance_to(Moment { now_ms: self.head.clock_ms.saturating_add(by_ms) });
+        self.platform.set_now_ms(self.head.clock_ms);
+        self.head.clock_ms
+    }
+
+    /// Runs an API function that a test uses directly, instead of in a call. It can access all shards. Like [`Access::enter`], but the
+    /// changes are committed immediately.
+    pub(super) fn operate(
+        &mut self,
+        lua: &Lua,
+        arguments: MultiValue,
+        machine: &VirtualMachine,
+        (file, environment): (&str, &LuaTable),
+    ) -> mlua::Result<(Value, Value, Value)> {
+        let trace = Trace::begin();
+        let mut transaction = Transaction::new(&self.state, self.head, &self.settings.limits);
+        let everywhere = |_: &[u8]| Ok(());
+        let state = &mut *self.own;
+        let log = CallLog::new((file, 0), "test", None, false);
+        let mut access =
+            Access::new(&mut transaction, &everywhere, machine.budget(), log, Some(&trace), &EXTENSION, state);
+        access.platform = self.platform.clone();
+        access.environment = Some(environment.clone());
+        if let Some(databases) = self.databases.as_deref_mut() {
+            access.sql = Some(Sql { databases, context: machine.context(), key: None, others_wait: false });
+        }
+        let answer = access.enter(lua, arguments);
+        if matches!(&answer, Ok((Value::Nil, ..))) {
+            let (effects, head) = transaction.finish();
+            self.state.apply(&effects);
+            self.head = head;
+            self.own.settle(true);
+            self.keep_lines("", &trace.into_steps());
+        } else {
+            self.own.settle(false);
+        }
+        answer
+    }
+
+    /// Runs a call as a server does.
+    pub(super) fn call(&mut self, request: &CallRequest) -> CallReport {
+        let shard_id = shard_of_key(&request.key, self.settings.shard_count);
+        let (platform, limits) = (&self.platform, self.settings.limits);
+        let runtime = self
+            .runtimes
+            .entry(shard_id)
+            .or_insert_with(|| Runtime::on_platform(platform.clone(), limits, &EXTENSION, 0));
+        let ready = runtime.warm_up().and_then(|()| self.chosen(request));
+        // Begin the trace only now: a server also creates the virtual machine before a call arrives, so this does not count towards the
+        // call's time.
+        let trace = Trace::begin();
+        let outcome = ready.and_then(|(linked, function)| self.run(request, &linked, function, shard_id, &trace));
+        let steps = trace.into_steps();
+        self.keep_lines(&format!("{}: ", request.procedure), &steps);
+        match outcome {
+            Ok((result, writes)) => CallReport { outcome: Ok(result), steps, writes },
+            Err(failure) => CallReport { outcome: Err(failure), steps, writes: Vec::new() },
+        }
+    }
+
+    /// Returns the library and the function that the call runs.
+    fn chosen<'r>(&self, request: &'r CallRequest) -> Result<(Rc<Linked>, &'r str), Failure> {
+        cirrus_engine::validate(&Command::own(Kind::Call(request.clone())), &self.settings.limits)?;
+        let ProcedureName { library, version, function } = ProcedureName::parse(&request.procedure)?;
+        // Libraries are files, so an invalid name must not be used as a path.
+        if !is_name(library) {
+            return Err(ProcedureName::malformed(&request.procedure));
+        }
+        Ok((self.linker.find(library, version)?, function))
+    }
+
+    fn run(
+        &mut self,
+        request: &CallRequest,
+        linked: &Linked,
+        function: &str,
+        shard_id: u32,
+        trace: &Trace,
+    ) -> Result<(CallResult, Vec<TestWrite>), Failure> {
+        let TestSettings { limits, shard_count, .. } = *self.settings;
+        let scope = ShardScope::new(shard_id, SlotRange::at_founding(shard_id, shard_count), &request.key);
+        request.more_keys.iter().try_for_each(|key| scope.check(key))?;
+        let view = ShardView { state: &self.state, shard_id, shard_count };
+        let mut transaction = Transaction::new(&view, self.head, &limits);
+        let before = transaction.savepoint();
+        let Some(runtime) = self.runtimes.get_mut(&shard_id) else {
+            return Err(Failure::internal(format!("shard {shard_id} has no runtime")));
+        };
+        let invocation = Invocation {
+            library: &linked.source,
+            required: &linked.required,
+            function,
+            declaration: linked.inspected.declarations.iter().find(|declaration| declaration.name == function),
+            key: &request.key,
+            more_keys: &request.more_keys,
+            arguments: match request.typed_result {
+                true => Arguments::Values(&request.values),
+                false => Arguments::Strings(&request.args),
+            },
+            typed_result: request.typed_result,
+            trace: Some(trace),
+            dry_run: false,
+            patience: None,
+        };
+        let databases = self.databases.as_mut().map(|databases| &mut **databases as &mut dyn SqlDatabases);
+        let outcome = runtime.call(invocation, &mut transaction, &scope, databases)?;
+        let writes = transaction.values_written_after(before)?.into_iter().map(|(key, value)| TestWrite {
+            key,
+            expires_at_ms: value.as_ref().map_or(0, |value| value.expires_at_ms),
+            value: value.map(|value| value.value),
+        });
+        let writes = writes.collect();
+        let (effects, head) = transaction.finish();
+        self.state.apply(&effects);
+        self.head = head;
+        Ok((outcome.result, writes))
+    }
+
+    /// Adds to `output` the lines that were logged in these steps.
+    fn keep_lines(&mut self, who: &str, steps: &[Step]) {
+        let is_log =
+            |step: &&Step| matches!(&*step.operation, "print" | "log" | "_log") || step.operation.starts_with("log.");
+        for step in steps.iter().filter(is_log) {
+            match self.output.len() {
+                ..OUTPUT_LINES_MAX => self.output.push(format!("{who}{}", step.text)),
+                OUTPUT_LINES_MAX => self.output.push("further lines dropped".to_owned()),
+                _ => return,
+            }
+        }
+    }
+}
+
+/// A view of the store that contains only the keys of one shard.
+struct ShardView<'a> {
+    state: &'a MemoryView,
+    shard_id: u32,
+    shard_count: u32,
+}
+
+impl View for ShardView<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        self.state.get(table, key)
+    }
+
+    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+        self.state.scan(table, start, end, &mut |key, value| {
+            if table == Table::Data && shard_of_key(key, self.shard_count) != self.shard_id {
+                return std::ops::ControlFlow::Continue(());
+            }
+            visit(key, value)
+        })
+    }
+}

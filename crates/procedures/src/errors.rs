@@ -1,0 +1,189 @@
+//! Creates the failures of libraries and calls, with messages for people and metadata for programs.
+
+use std::time::Duration;
+
+use cirrus_proto::{Failure, Reason};
+use mlua::Error;
+
+/// Maximum length of a script's error message, in bytes. Longer ones are cut, since a script could make them arbitrarily long.
+const MESSAGE_BYTES: usize = 1024;
+
+/// The name of this crate's own Lua code, such as `prelude.luau`, in Luau's messages.
+pub const PRELUDE: &str = "prelude";
+
+/// Luau's message for a failed allocation. It remains the same if a coroutine has turned the memory error into an ordinary one.
+pub(crate) const OUT_OF_MEMORY: &str = "not enough memory";
+
+/// The reason why code failed in a virtual machine.
+pub enum ScriptError {
+    /// An error raised in Lua or by mlua.
+    Lua(Error),
+    /// A failure that this crate's Rust code detected.
+    Failure(Failure),
+}
+
+impl From<Error> for ScriptError {
+    fn from(error: Error) -> Self {
+        ScriptError::Lua(error)
+    }
+}
+
+impl From<Failure> for ScriptError {
+    fn from(failure: Failure) -> Self {
+        ScriptError::Failure(failure)
+    }
+}
+
+/// The meaning of an error raised in Lua.
+#[derive(Debug, PartialEq, Eq)]
+pub enum LuaErrorKind {
+    /// An allocation exceeded the memory limit.
+    OutOfMemory,
+    /// The script's own error, or one that Luau raised in it.
+    Raised {
+        /// The message. It begins with `library:line: ` if the line is known.
+        message: String,
+        /// The line, counted from 1.
+        line: Option<u32>,
+    },
+}
+
+/// Interprets the error with which a script of `library` ended.
+pub fn classify(error: &Error, library: &str) -> LuaErrorKind {
+    match error {
+        Error::CallbackError { cause, .. } | Error::WithContext { cause, .. } => classify(cause, library),
+        Error::MemoryError(_) => LuaErrorKind::OutOfMemory,
+        Error::RuntimeError(text) => raised(text, library),
+        other => raised(&other.to_string(), library),
+    }
+}
+
+fn raised(text: &str, library: &str) -> LuaErrorKind {
+    // mlua appends the stack to the message.
+    let (message, stack) = text.split_once("\nstack traceback:").unwrap_or((text, ""));
+    if message.ends_with(OUT_OF_MEMORY) {
+        return LuaErrorKind::OutOfMemory;
+    }
+    // Errors that Luau raises in this crate's own Lua code begin with `prelude:0: `. Remove this prefix, since it means nothing to users.
+    let message = message.strip_prefix(PRELUDE).and_then(|rest| rest.strip_prefix(":0: ")).unwrap_or(message);
+    let message = truncated(message);
+    if let Some(line) = line_at(message, library) {
+        return LuaErrorKind::Raised { message: message.to_owned(), line: Some(line) };
+    }
+    // The error was raised by this crate's own Lua code, or has no position, so use the innermost stack frame that is in the library.
+    match stack.lines().find_map(|frame| line_at(frame.trim_start(), library)) {
+        Some(line) => LuaErrorKind::Raised { message: format!("{library}:{line}: {message}"), line: Some(line) },
+        None => LuaErrorKind::Raised { message: message.to_owned(), line: None },
+    }
+}
+
+/// Returns the line number if the text begins with `library:line`.
+fn line_at(text: &str, library: &str) -> Option<u32> {
+    let rest = text.strip_prefix(library)?.strip_prefix(':')?;
+    let digits = rest.find(|char: char| !char.is_ascii_digit()).unwrap_or(rest.len());
+    rest[..digits].parse().ok()
+}
+
+fn truncated(message: &str) -> &str {
+    let mut end = message.len().min(MESSAGE_BYTES);
+    while !message.is_char_boundary(end) {
+        end -= 1;
+    }
+    &message[..end]
+}
+
+/// Returns the failure for a library whose source cannot be used.
+pub fn library_invalid(library: &str, message: impl Into<String>, line: Option<u32>) -> Failure {
+    let message = message.into();
+    let failure =
+        Failure::new(Reason::LibraryInvalid, message.clone()).with("library", library).with("message", message);
+    match line {
+        Some(line) => failure.with("line", line),
+        None => failure,
+    }
+}
+
+/// Turns the message of a syntax error, which begins with the line number, into a failure.
+pub(crate) fn syntax_error(library: &str, message: &str) -> Failure {
+    let (line, problem) = match message.split_once(": ") {
+        Some((line, problem)) => (line.parse().ok(), problem),
+        None => (None, message),
+    };
+    match line {
+        Some(line) => library_invalid(library, format!("{library}:{line}: {}", truncated(problem)), Some(line)),
+        None => library_invalid(library, format!("{library}: {}", truncated(message)), None),
+    }
+}
+
+/// Returns the failure for a call that used up its CPU time.
+pub(crate) fn call_timeout(library: &str, function: &str, limit: Duration) -> Failure {
+    let limit_ms = limit.as_millis();
+    let message = format!("{library}.{function} used more than {limit_ms} ms of CPU time and was killed");
+    Failure::new(Reason::CallTimeout, message)
+        .with("library", library)
+        .with("function", function)
+        .with("limit", limit_ms)
+}
+
+/// Returns the failure for a call that somebody killed.
+pub(crate) fn call_killed(library: &str, function: &str) -> Failure {
+    Failure::new(Reason::CallKilled, format!("{library}.{function} was killed"))
+        .with("library", library)
+        .with("function", function)
+}
+
+/// Returns the failure for a call that used up its memory.
+pub fn call_memory(library: &str, function: &str, limit_bytes: usize) -> Failure {
+    let message = format!("{library}.{function} used more than {limit_bytes} bytes of memory and was killed");
+    Failure::new(Reason::CallMemory, message)
+        .with("library", library)
+        .with("function", function)
+        .with("limit", limit_bytes)
+}
+
+/// Returns the failure for a call that returned nil or false although the caller requested the result as text.
+pub(crate) fn returned_nothing(nil: bool, in_table: bool) -> Failure {
+    let returned = match (nil, in_table) {
+        (true, false) => "nil",
+        (false, false) => "false",
+        (true, true) => "a table without a first element",
+        (false, true) => "a table that begins with false",
+    };
+    let message = format!(
+        "the procedure returned {returned}, which counts as a failure where the result is asked for as text; nothing was written"
+    );
+    Failure::new(Reason::ProcedureReturnedNothing, message).with("returned", returned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn message(text: &str) -> (String, Option<u32>) {
+        match classify(&Error::RuntimeError(text.to_owned()), "lib") {
+            LuaErrorKind::Raised { message, line } => (message, line),
+            LuaErrorKind::OutOfMemory => ("out of memory".to_owned(), None),
+        }
+    }
+
+    #[test]
+    fn a_message_names_the_librarys_line() {
+        assert_eq!(message("lib:3: bad\nstack traceback:\nlib:3"), ("lib:3: bad".to_owned(), Some(3)));
+        assert_eq!(message("bad\nstack traceback:\n[C] in ?\n  lib:7 in f\nlib:9"), ("lib:7: bad".to_owned(), Some(7)));
+        assert_eq!(message("library:3: bad"), ("library:3: bad".to_owned(), None));
+        assert_eq!(message("lib:3: not enough memory"), ("out of memory".to_owned(), None));
+    }
+
+    #[test]
+    fn a_message_is_cut_between_characters() {
+        let (message, _) = message(&"é".repeat(MESSAGE_BYTES));
+        assert_eq!(message.len(), MESSAGE_BYTES);
+    }
+
+    #[test]
+    fn a_syntax_error_names_its_line() {
+        let failure = syntax_error("lib", "12: Expected identifier: got 'end'");
+        assert_eq!(failure.message, "lib:12: Expected identifier: got 'end'");
+        assert_eq!(failure.metadata["line"], "12");
+    }
+}

@@ -1,0 +1,87 @@
+//! The clock and the random numbers for scripts: real ones on a node, simulated ones in a test.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The clock and random numbers of the operating system or, for repeatable tests, simulated ones. Clones share the same simulation.
+#[derive(Clone, Debug, Default)]
+pub struct Platform(Option<Arc<Simulated>>);
+
+#[derive(Debug)]
+struct Simulated {
+    now_ms: AtomicU64,
+    random: AtomicU64,
+}
+
+impl Platform {
+    /// Simulates a clock that only moves when it is set, and random numbers that depend only on the seed.
+    pub fn simulated(now_ms: u64, seed: u64) -> Self {
+        Platform(Some(Arc::new(Simulated { now_ms: AtomicU64::new(now_ms), random: AtomicU64::new(seed) })))
+    }
+
+    /// Whether the time and randomness are simulated for a test.
+    pub(crate) fn is_simulated(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Returns the time since 1970.
+    pub fn now(&self) -> Duration {
+        match &self.0 {
+            None => SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+            Some(simulated) => Duration::from_millis(simulated.now_ms.load(Relaxed)),
+        }
+    }
+
+    /// Sets the simulated clock. Does nothing if the clock is the operating system's.
+    pub fn set_now_ms(&self, now_ms: u64) {
+        if let Some(simulated) = &self.0 {
+            simulated.now_ms.store(now_ms, Relaxed);
+        }
+    }
+
+    /// Returns a random number. Scripts cannot predict it, except in tests.
+    pub(crate) fn random(&self) -> u64 {
+        /// The increment of SplitMix64, a random number generator. It is odd, so that the state only repeats after all 2^64 values.
+        const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
+        match &self.0 {
+            // The standard library hashes with random keys, so the result is unpredictable enough for this.
+            None => RandomState::new().hash_one(()),
+            Some(simulated) => {
+                let mut mixed = simulated.random.fetch_add(STEP, Relaxed).wrapping_add(STEP);
+                mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+                mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+                mixed ^ (mixed >> 31)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_staged_repeats_and_stands_still() {
+        let numbers = |seed| {
+            let simulated = Platform::simulated(0, seed);
+            [simulated.random(), simulated.random(), simulated.clone().random()]
+        };
+        // The first outputs of the reference implementation for the seed 0.
+        assert_eq!(numbers(0), [0xe220_a839_7b1d_cdaf, 0x6e78_9e6a_a1b9_65f4, 0x06c4_5d18_8009_454f]);
+        assert_ne!(numbers(1), numbers(2));
+        let simulated = Platform::simulated(1500, 0);
+        assert_eq!(simulated.now(), Duration::from_millis(1500));
+        simulated.set_now_ms(2000);
+        assert_eq!(simulated.clone().now(), Duration::from_secs(2));
+    }
+
+    #[test]
+    fn the_operating_systems_are_neither() {
+        let real = Platform::default();
+        real.set_now_ms(0);
+        assert!(real.now() > Duration::from_secs(1_600_000_000));
+        assert_ne!([real.random(), real.random()], [real.random(), real.random()]);
+    }
+}

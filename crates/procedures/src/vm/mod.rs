@@ -1,0 +1,7 @@
+//! The Luau virtual machine: its sandbox, and its limits on time and memory.
+
+pub(crate) mod budget;
+mod heap;
+pub(crate) mod machine;
+pub(crate) mod modules;
+pub(crate) mod unprotected;

@@ -1,0 +1,37 @@
+//! Creates Lua objects faster, by avoiding a protected call for each of them.
+
+use mlua::Lua;
+
+/// Memory reserved in addition to the objects themselves, since Luau's string table doubles in size when it is full.
+const MARGIN_BYTES: usize = 4 * 1024 * 1024;
+
+/// Runs `build`, which creates objects with a total size of about `bytes`. Under a memory limit, mlua creates each object in a protected
+/// call, which takes longer than creating most objects. Therefore, if the objects are certain to fit, the limit is lifted while `build`
+/// runs.
+pub fn unprotected<T>(lua: &Lua, bytes: usize, build: impl FnOnce() -> mlua::Result<T>) -> mlua::Result<T> {
+    let limit = lua.set_memory_limit(0)?;
+    if limit != 0 && lua.used_memory() + bytes + MARGIN_BYTES >= limit {
+        lua.set_memory_limit(limit)?;
+        return build();
+    }
+    let built = build();
+    lua.set_memory_limit(limit)?;
+    built
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn the_limit_holds_for_what_does_not_fit_and_stays() {
+        let lua = Lua::new();
+        let limit = lua.used_memory() + 2 * MARGIN_BYTES;
+        lua.set_memory_limit(limit).unwrap();
+        let make = |bytes: usize| unprotected(&lua, bytes, || lua.create_string(vec![b'x'; bytes]));
+        assert!(make(1000).is_ok());
+        assert!(matches!(make(3 * MARGIN_BYTES), Err(mlua::Error::MemoryError(_))));
+        assert_eq!(lua.set_memory_limit(0).unwrap(), limit);
+    }
+}
