@@ -25,28 +25,24 @@
 //! another test. A failed test keeps the nodes' logs on disk, and prints their paths.
 
 pub mod backups;
-pub mod checker;
 pub mod cluster;
-pub mod command_line;
-pub mod history;
+mod databases;
 pub mod http;
+mod load;
 pub mod loose_node;
 pub mod network;
 pub mod node_client;
 pub mod object_store;
 pub mod outcome;
-pub mod pages;
 pub mod placement;
 mod ports;
-pub mod python;
-pub mod random_database;
+mod programs;
 pub mod replicas;
 pub mod secure_setup;
 pub mod shards;
-pub mod sql;
-pub mod sql_logic;
-pub mod steady_load;
 pub mod tier;
 pub mod wait;
-pub mod workload;
-pub mod writers;
+
+pub use databases::{random_database, sql, sql_logic};
+pub use load::{checker, history, steady_load, workload, writers};
+pub use programs::{command_line, pages, python};

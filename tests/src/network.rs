@@ -86,7 +86,7 @@ impl Network {
     }
 
     /// Repairs all links.
-    pub fn mend(&self) {
+    pub fn heal(&self) {
         self.cut.send_modify(BTreeSet::clear);
     }
 }
@@ -267,7 +267,7 @@ mod tests {
         assert!(!byte_arrives(&mut called, 2).await, "the cut direction carries bytes");
         called.write_u8(3).await.unwrap();
         assert!(byte_arrives(&mut caller, 3).await, "the other direction is cut, too");
-        network.mend();
+        network.heal();
         assert!(byte_arrives(&mut called, 2).await, "what was held back is lost");
 
         network.isolate(2);
@@ -277,7 +277,7 @@ mod tests {
         let mut late = TcpStream::connect(network.address(2).unwrap()).await.unwrap();
         late.write_u8(6).await.unwrap();
         assert!(tokio::time::timeout(SILENCE, server.accept()).await.is_err(), "a new connection passes the cut");
-        network.mend();
+        network.heal();
         assert!(byte_arrives(&mut called, 4).await && byte_arrives(&mut caller, 5).await);
         let (mut late_called, _) = server.accept().await.unwrap();
         assert!(byte_arrives(&mut late_called, 6).await);

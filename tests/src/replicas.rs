@@ -4,9 +4,6 @@ use anyhow::{Result, ensure};
 use cirrus_client::Client;
 use cirrus_proto::v1::{VerifyOutcome, VerifyRequest, VerifyResponse};
 
-use crate::cluster::TestCluster;
-use crate::wait::eventually;
-
 /// Compares the replicas of these shards, or of all if the list is empty.
 pub async fn verify(client: &Client, shard_ids: Vec<u32>) -> Result<Vec<VerifyResponse>> {
     let mut shards = Vec::new();
@@ -26,24 +23,4 @@ pub async fn verify_identical(client: &Client, shard_ids: Vec<u32>, node_ids: &[
         ensure!(same && shard.log_index > 0 && first.hash.len() == 32, "{shard:?}");
     }
     Ok(shards)
-}
-
-impl TestCluster {
-    /// Checks that all nodes have identical replicas of these shards, or of all if the list is empty.
-    ///
-    /// # Errors
-    /// If replicas differ, or one could not be compared.
-    pub async fn identical_replicas(&self, shard_ids: Vec<u32>) -> Result<Vec<VerifyResponse>> {
-        // A node may be ready before all others have connected to it again.
-        eventually("all nodes reach each other", async || {
-            for node_id in self.awake() {
-                let status = self.node(node_id)?.status().await?;
-                let is_reached = |id| status.node(id).is_some_and(|node| node.reachable);
-                ensure!(self.awake().into_iter().all(is_reached), "node {node_id}: {:?}", status.nodes);
-            }
-            Ok(())
-        })
-        .await?;
-        verify_identical(&self.client(false).await?, shard_ids, &self.node_ids()).await
-    }
 }

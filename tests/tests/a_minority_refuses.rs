@@ -110,7 +110,7 @@ async fn a_leader_that_is_cut_off_refuses_while_the_others_go_on() -> TestResult
     assert_eq!(stale.value, "before", "what the cut-off node knew");
     assert_eq!(majority.value("split").await?, Some(b"after".to_vec()));
 
-    cluster.network()?.mend();
+    cluster.network()?.heal();
     Ok(eventually("the node that was cut off serves current reads", async || {
         let value = cut_off.value("split").await?;
         ensure!(value == Some(b"after".to_vec()), "it reads {value:?}");

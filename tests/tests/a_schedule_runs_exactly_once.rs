@@ -281,9 +281,9 @@ async fn one_that_fails_says_why_and_goes_on() -> TestResult {
     }
 
     // The next tick runs the new version.
-    let mended = "---@procedure fail\n---@param tick string\n\
+    let fixed = "---@procedure fail\n---@param tick string\n\
         function fail(key, tick) kv.put('{' .. key .. '}written', tick) return tick end";
-    client.admin().upload_library("ticks", mended).await?;
+    client.admin().upload_library("ticks", fixed).await?;
     let run = eventually("it succeeds", async || {
         let run = listed(&client, "fails").await?.progress.and_then(|progress| progress.last_run).context("a run")?;
         ensure!(run.failure.is_none(), "{run:?}");

@@ -115,8 +115,8 @@ async fn until_it_is_well_again_or_another_version_is_active() -> TestResult {
     let again = ActivateLibraryRequest { name: "loops".to_owned(), version: 1, ..Default::default() };
     node.procedures.clone().activate_library(again).await?;
     assert_eq!(suspend(&node, here).await?, 3, "it began anew");
-    node.upload("loops", "function spin(key) return 'mended' end").await?;
-    assert_eq!(node.call("loops.spin", here, &[]).await?, b"mended");
+    node.upload("loops", "function spin(key) return 'fixed' end").await?;
+    assert_eq!(node.call("loops.spin", here, &[]).await?, b"fixed");
     assert!(cluster.metric(leader, "cirrus_procedure_suspensions_total").await? >= 3.0);
     assert!(cluster.metric(leader, "cirrus_calls_refused_total").await? >= 6.0);
     Ok(())

@@ -46,7 +46,7 @@ async fn strike(cluster: &mut TestCluster, random: &mut StdRng, fault: Fault, no
     match fault {
         Fault::Kill | Fault::Stop => cluster.restart(node_id).await?,
         Fault::Pause => cluster.resume(node_id)?,
-        Fault::Isolate | Fault::Mute | Fault::Deafen => cluster.network()?.mend(),
+        Fault::Isolate | Fault::Mute | Fault::Deafen => cluster.network()?.heal(),
     }
     Ok(())
 }

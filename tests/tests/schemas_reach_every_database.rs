@@ -89,9 +89,9 @@ async fn with_the_next_request_or_the_walk() -> TestResult {
 
     // The next version removes the duplicates, so that the upgrade succeeds.
     let upper = SqlMigration { number: 1, sql: "UPDATE people SET name = upper(name)".to_owned(), on_new: false };
-    let mend = "DELETE FROM people WHERE id NOT IN (SELECT min(id) FROM people GROUP BY name)".to_owned();
-    let mend = SqlMigration { number: 2, sql: mend, on_new: false };
-    assert_eq!(put(&client, SECOND, vec![upper, mend]).await?, (3, true));
+    let fix = "DELETE FROM people WHERE id NOT IN (SELECT min(id) FROM people GROUP BY name)".to_owned();
+    let fix = SqlMigration { number: 2, sql: fix, on_new: false };
+    assert_eq!(put(&client, SECOND, vec![upper, fix]).await?, (3, true));
     let walked = client.admin().migrate_databases(request, |_| {}).await?;
     assert_eq!((walked.upgraded, walked.failed), (20, 0));
     let status = client.admin().schema_status("book").await?;

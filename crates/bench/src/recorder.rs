@@ -5,8 +5,16 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+use serde::{Deserialize, Serialize};
 
-use crate::report::ErrorTally;
+/// Errors of one kind.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErrorTally {
+    /// Number of errors.
+    pub count: u64,
+    /// The first error's message.
+    pub example: String,
+}
 
 /// A failed operation.
 #[derive(Clone, Debug, PartialEq, Eq)]

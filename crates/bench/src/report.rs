@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::arguments::{KvArgs, Mode};
 use crate::format::{latency, thousands};
 use crate::load::Measurement;
+use crate::recorder::ErrorTally;
 use crate::target::{System, Target};
 use crate::workload::Operation;
 
@@ -69,15 +70,6 @@ pub struct Latencies {
     #[serde(rename = "p99.9")]
     pub p99_9: f64,
     pub max: f64,
-}
-
-/// Errors of one kind.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ErrorTally {
-    /// Number of errors.
-    pub count: u64,
-    /// The first error's message.
-    pub example: String,
 }
 
 impl Report {

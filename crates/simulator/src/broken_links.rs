@@ -19,9 +19,9 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::host::address;
+use crate::network::address;
+use crate::progress::PATIENCE;
 use crate::randomness::Dice;
-use crate::scenario::PATIENCE;
 
 /// How much later than its deadline an answer may reach the client.
 const ANSWER_DELAY_MAX: Duration = Duration::from_millis(500);

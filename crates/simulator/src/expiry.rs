@@ -11,7 +11,7 @@ use cirrus_proto::v1::PutRequest;
 use rand::Rng as _;
 
 use crate::observer::count_refusal;
-use crate::scenario::Progress;
+use crate::progress::Progress;
 use crate::time::now;
 
 /// By how much a value may expire too early or too late: the clocks of two leaders may differ from the median by half a second each,

@@ -22,14 +22,12 @@ use tokio::task::LocalSet;
 use tokio::time::Instant;
 
 use crate::disk::SimulatedDisk;
-use crate::network::Network;
+use crate::network::{CLIENTS, Network, address};
 use crate::observer::{self, Observer};
 use crate::randomness::Dice;
 use crate::services::Services;
 use crate::time;
 
-/// The number of the host with all clients.
-pub(crate) const CLIENTS: usize = 0;
 /// How long each host runs before the next one does. Messages take longer than that.
 pub(crate) const STEP: Duration = Duration::from_millis(2);
 pub(crate) const DATA_DIR: &str = "/data";
@@ -213,11 +211,6 @@ pub(crate) struct NodeHost {
     services: Services,
     stall: Arc<Notify>,
     settings: Settings,
-}
-
-/// Returns the address of a node, which are counted from 1.
-pub(crate) fn address(id: usize) -> String {
-    format!("node-{id}:7100")
 }
 
 impl NodeHost {

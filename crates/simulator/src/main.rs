@@ -26,6 +26,7 @@ mod network;
 mod observer;
 mod operator;
 mod output;
+mod progress;
 mod randomness;
 mod repeats;
 mod scenario;

@@ -17,9 +17,16 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio::time::Sleep;
 
-use crate::host::CLIENTS;
 use crate::randomness::Dice;
 use crate::time;
+
+/// The number of the host with all clients.
+pub(crate) const CLIENTS: usize = 0;
+
+/// Returns the address of a node, which are counted from 1.
+pub(crate) fn address(id: usize) -> String {
+    format!("node-{id}:7100")
+}
 
 /// Accepted connections, on their way to a host.
 pub(crate) type Accepted = mpsc::UnboundedReceiver<Box<dyn Stream>>;

@@ -10,7 +10,7 @@ use cirrus_proto::v1::{DrainNodeRequest, NodeState, RemoveNodeRequest};
 use cirrus_tests::placement::check_replicated;
 use rand::seq::IndexedRandom as _;
 
-use crate::scenario::Progress;
+use crate::progress::Progress;
 
 const PAUSE: Duration = Duration::from_secs(1);
 

@@ -12,7 +12,7 @@ use cirrus_tests::wait::within;
 use rand::Rng as _;
 
 use crate::observer::count_refusal;
-use crate::scenario::Progress;
+use crate::progress::Progress;
 use crate::time;
 
 /// A request that was sent several times.

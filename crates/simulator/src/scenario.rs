@@ -1,29 +1,25 @@
 //! What the clients do during a run, and the promises that they check at its end.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cirrus_client::{Client, ClientConfig};
-use cirrus_proto::v1::{MissedTicks, ScheduleProcedureRequest, ScheduleProgress, VerifyOutcome};
+use cirrus_proto::v1::{MissedTicks, ScheduleProcedureRequest, ScheduleProgress};
 use cirrus_tests::checker::{Verdict, check};
 use cirrus_tests::history::{Ending, Operation, Outcome, Recorder};
 use cirrus_tests::placement::{check_even, set};
-use cirrus_tests::replicas::verify;
 use cirrus_tests::wait::within;
 use cirrus_tests::workload::{Access, COUNTER_LIBRARY, Mix, Workload};
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::expiry::{self, Expiring};
+use crate::progress::{PATIENCE, Progress};
 use crate::repeats::{self, Repeated};
+use crate::workloads::checks::{check_replicas, check_writes};
 use crate::workloads::{Site, Workloads};
 use crate::{operator, splits, time};
-
-/// How long a healthy cluster may take for anything.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
 /// How long the clients use the same keys. Checking the history of a key takes much longer if it has many operations of unknown outcome.
 const ROUND: Duration = Duration::from_secs(120);
@@ -37,37 +33,6 @@ const TICKS_LIBRARY: &str = r#"
         kv.incr("{" .. key .. "}ticks")
     end
 "#;
-
-/// How far the clients are. The world reads it.
-#[derive(Default)]
-pub(crate) struct Progress {
-    /// The cluster works, so faults may begin.
-    pub(crate) is_ready: AtomicBool,
-    /// All faults have ended. The world sets this.
-    pub(crate) is_healed: AtomicBool,
-    /// The number of operations so far.
-    pub(crate) operations: AtomicUsize,
-    /// The result, once the clients are done: the violated promise, if any.
-    pub(crate) ended: Mutex<Option<Result<(), String>>>,
-    /// The nodes whose machines exist. The world starts and destroys them accordingly.
-    pub(crate) in_service: Mutex<BTreeSet<usize>>,
-    /// A node that the world takes out of service, as soon as the cluster promises to survive that.
-    pub(crate) dying: Mutex<Option<usize>>,
-    /// Whether the cluster has grown to three nodes or more.
-    pub(crate) has_three_nodes: AtomicBool,
-    /// The administrator's token, if the cluster checks rights.
-    pub(crate) token: Mutex<Option<String>>,
-    /// Whether a machine's clock was wrong at some time. The world sets this.
-    pub(crate) had_wrong_clock: AtomicBool,
-    /// `None` if the operator is done.
-    pub(crate) operator_waits_for: Mutex<Option<String>>,
-}
-
-impl Progress {
-    pub(crate) fn node_ids(&self) -> Vec<u64> {
-        self.in_service.lock().iter().map(|id| *id as u64).collect()
-    }
-}
 
 /// Runs the clients until the world has healed, and then checks everything.
 pub(crate) async fn run(config: ClientConfig, site: Site) {
@@ -147,34 +112,6 @@ async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
     check_schedule(&client).await?;
     within(PATIENCE, "replicas and leaders are even", async || check_even(&client, &progress.node_ids()).await).await?;
     workloads.check().await
-}
-
-/// Checks that all replicas have the same data. Repeats a comparison only if replicas were missing.
-pub(crate) async fn check_replicas(client: &Client, replicas_min: usize) -> Result<()> {
-    let different = within(PATIENCE, "all replicas are compared", async || {
-        let shards = verify(client, Vec::new()).await?;
-        if let Some(different) = shards.iter().find(|shard| shard.outcome() == VerifyOutcome::Different) {
-            return Ok(Some(different.clone()));
-        }
-        for shard in shards {
-            ensure!(shard.replicas.len() >= replicas_min && shard.outcome() == VerifyOutcome::Identical, "{shard:?}");
-        }
-        Ok(None)
-    })
-    .await?;
-    different.map_or(Ok(()), |shard| bail!("the replicas differ: {shard:?}"))
-}
-
-/// Checks that every shard accepts new data again.
-pub(crate) async fn check_writes(client: &Client) -> Result<()> {
-    within(PATIENCE, "the shard map is read", async || Ok(client.raw().refresh().await?)).await?;
-    for (shard_id, slots) in client.raw().shard_map().context("no shard map")?.shards() {
-        let mut keys = (0..u32::MAX).map(|nth| format!("last-{nth}"));
-        let key = keys.find(|key| slots.has_key(key.as_bytes())).context("a key")?;
-        let what = format!("shard {shard_id} accepts a write");
-        within(PATIENCE, &what, async || Ok(client.put(key.clone(), "value").await?)).await?;
-    }
-    Ok(())
 }
 
 /// Lets the clients work with new keys until the round is over or the world has healed. Returns the keys, and what happened to them.

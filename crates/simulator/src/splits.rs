@@ -11,7 +11,7 @@ use cirrus_tests::placement::{check_split, scanned_keys};
 use cirrus_tests::wait::within;
 
 use crate::host::Settings;
-use crate::scenario::{PATIENCE, Progress};
+use crate::progress::{PATIENCE, Progress};
 
 const PREFIX: &str = "kept-";
 

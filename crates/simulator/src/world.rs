@@ -15,11 +15,12 @@ use cirrus_client::ClientConfig;
 use self::injection::{Condition, Later};
 use crate::disk::DISK_ERROR;
 use crate::faults::plan;
-use crate::host::{CLIENTS, NodeHost, Process, STEP, Settings, Started, address};
-use crate::network::Network;
+use crate::host::{NodeHost, Process, STEP, Settings, Started};
+use crate::network::{CLIENTS, Network, address};
 use crate::observer::{self, Observer};
+use crate::progress::Progress;
 use crate::randomness::Dice;
-use crate::scenario::{self, Progress};
+use crate::scenario::{self};
 use crate::services::{self, Services};
 use crate::time;
 use crate::workloads::Site;
@@ -126,7 +127,7 @@ pub(crate) fn run(plan_of_run: &Plan, observer: &Observer) -> Result<Outcome> {
     }
     world.outcome.operations = world.progress.operations.load(Ordering::Relaxed);
     let outcome = std::mem::take(&mut world.outcome);
-    // The process ends now, so there is no need to tidy up.
+    // The process ends now, so there is no need to clean up.
     std::mem::forget(world);
     Ok(outcome)
 }

@@ -86,7 +86,7 @@ impl SharedResources {
     /// # Errors
     /// Like [`Self::new`].
     pub fn on(disk: Arc<dyn Disk>, config: StorageConfig) -> Result<Self, StorageError> {
-        crate::state::describe_metrics();
+        crate::state::metric_descriptions::describe_metrics();
         let rocksdb = if disk.is_simulated() { None } else { Some(RocksDbResources::new(&config)?) };
         Ok(Self { config, disk, rocksdb, cipher: None })
     }

@@ -136,7 +136,7 @@ async fn round(cluster: &mut TestCluster, faults: &mut BTreeMap<&'static str, u3
             _ => {
                 cluster.network()?.isolate(node_id);
                 tokio::time::sleep(lasting).await;
-                cluster.network()?.mend();
+                cluster.network()?.heal();
                 "isolated"
             }
         };

@@ -1,16 +1,35 @@
-//! Observes the nodes of a test cluster from outside: their health, memory, metrics and leadership.
+//! Observes the nodes of a test cluster from outside: their health, memory, metrics, leadership and replicas.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use cirrus_proto::v1::StatusResponse;
+use cirrus_proto::v1::{StatusResponse, VerifyResponse};
 
 use super::TestCluster;
 use crate::http::{HttpAnswer, curl, http_get, http_post, metric_sum};
+use crate::replicas::verify_identical;
 use crate::shards::{shard_of, shard_status};
 use crate::wait::{PATIENCE, eventually};
 
 impl TestCluster {
+    /// Checks that all nodes have identical replicas of these shards, or of all if the list is empty.
+    ///
+    /// # Errors
+    /// If replicas differ, or one could not be compared.
+    pub async fn identical_replicas(&self, shard_ids: Vec<u32>) -> Result<Vec<VerifyResponse>> {
+        // A node may be ready before all others have connected to it again.
+        eventually("all nodes reach each other", async || {
+            for node_id in self.awake() {
+                let status = self.node(node_id)?.status().await?;
+                let is_reached = |id| status.node(id).is_some_and(|node| node.reachable);
+                ensure!(self.awake().into_iter().all(is_reached), "node {node_id}: {:?}", status.nodes);
+            }
+            Ok(())
+        })
+        .await?;
+        verify_identical(&self.client(false).await?, shard_ids, &self.node_ids()).await
+    }
+
     /// Returns the resident memory of a node, in bytes.
     pub fn resident_bytes(&self, node_id: u64) -> Result<u64> {
         self.memory(node_id, "VmRSS:")

@@ -1,7 +1,8 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::report::{ErrorTally, Latencies};
+use crate::recorder::ErrorTally;
+use crate::report::Latencies;
 
 fn report(system: System, mode: Mode, clients: usize, throughput_per_second: f64, p50: f64) -> Report {
     Report {

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::databases::{Filled, Written};
 use crate::format::{latency, ratio, thousands};
-use crate::recorder::Recorder;
-use crate::report::{ErrorTally, Latencies, latencies, table};
+use crate::recorder::{ErrorTally, Recorder};
+use crate::report::{Latencies, latencies, table};
 
 /// The result of one run. As JSON, this is the output of `cirrus bench sql -o json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -9,11 +9,11 @@ use cirrus_node::ClusterNode;
 use cirrus_tests::node_client::NodeClient;
 use tokio::sync::oneshot;
 
-use crate::host::{CLIENTS, NodeHost, Process, STEP, Settings, Started, address};
-use crate::network::Network;
+use crate::host::{NodeHost, Process, STEP, Settings, Started};
+use crate::network::{CLIENTS, Network, address};
 use crate::observer::{self, Observer};
+use crate::progress::PATIENCE;
 use crate::randomness::Dice;
-use crate::scenario::PATIENCE;
 use crate::time;
 
 /// The ids of the nodes, unless a scenario has more.

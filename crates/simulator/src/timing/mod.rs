@@ -18,7 +18,7 @@ use cirrus_tests::workload::{Access, Mix, Running, Workload};
 
 use self::cluster::{Cluster, NODES};
 use crate::observer::Observer;
-use crate::scenario::PATIENCE;
+use crate::progress::PATIENCE;
 use crate::time;
 use crate::world::Outcome;
 

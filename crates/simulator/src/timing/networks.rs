@@ -9,8 +9,8 @@ use cirrus_proto::v1::{StatusRequest, StatusResponse, StatusScope};
 use super::cluster::{Cluster, NODES};
 use super::{SHARD, others};
 use crate::broken_links::{Breakage, check_all_serve};
-use crate::host::CLIENTS;
-use crate::scenario::PATIENCE;
+use crate::network::CLIENTS;
+use crate::progress::PATIENCE;
 
 /// How long a leader to which nobody can connect may keep its shards.
 const HANDS_OVER_WITHIN: Duration = Duration::from_secs(5);

@@ -18,7 +18,7 @@ use super::Site;
 use super::key_ring::KeyRingCopy;
 use super::ledger::Ledger;
 use super::spare::Spare;
-use crate::scenario::PATIENCE;
+use crate::progress::PATIENCE;
 use crate::time::true_ms;
 
 const URL: &str = "s3://bucket/archive";

@@ -19,7 +19,8 @@ use super::Site;
 use super::key_ring::ERASURE_BOUND;
 use super::ledger::Ledger;
 use crate::host::Controls;
-use crate::scenario::{PATIENCE, check_replicas, check_writes};
+use crate::progress::PATIENCE;
+use crate::workloads::checks::{check_replicas, check_writes};
 
 /// Enough for the world to notice a wish, and mostly for the data shards to catch up.
 const SETTLE: Duration = Duration::from_secs(2);

@@ -12,7 +12,7 @@ use rand::seq::IteratorRandom as _;
 use super::Site;
 use super::ledger::{Ledger, name_of};
 use crate::host::KEY_RING;
-use crate::scenario::PATIENCE;
+use crate::progress::PATIENCE;
 
 const CHANGES_MAX: usize = 3;
 /// An erasure waits for the nodes, and reads a shard.

@@ -17,7 +17,7 @@ use cirrus_tests::wait::within;
 use rand::seq::IteratorRandom as _;
 
 use super::Site;
-use crate::scenario::PATIENCE;
+use crate::progress::PATIENCE;
 use crate::time::true_ms;
 
 /// Enough to have some in every shard, also after erasures.

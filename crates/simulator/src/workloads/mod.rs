@@ -9,6 +9,7 @@
 //! | `disaster` | destroys a majority, and recovers | that the survivors serve, and have the data |
 
 mod backups;
+pub(crate) mod checks;
 mod disaster;
 mod key_ring;
 mod ledger;
@@ -28,7 +29,7 @@ use self::key_ring::KeyRingCopy;
 use self::ledger::Ledger;
 use crate::host::{Controls, Settings};
 use crate::network::Network;
-use crate::scenario::Progress;
+use crate::progress::Progress;
 use crate::services::Services;
 
 /// What an operator can reach besides the cluster's ports.

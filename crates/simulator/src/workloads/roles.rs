@@ -8,7 +8,7 @@ use cirrus_proto::v1::{ChangeAccessRequest, CreateTokenRequest, CreateTokenRespo
 use cirrus_tests::wait::within;
 
 use super::Site;
-use crate::scenario::PATIENCE;
+use crate::progress::PATIENCE;
 
 /// Longer than any clock is wrong.
 const TOKEN_TTL_MS: u64 = 20 * 24 * 60 * 60 * 1000;

@@ -17,9 +17,10 @@ use tokio::sync::oneshot;
 use super::Site;
 use super::key_ring::KeyRingCopy;
 use crate::disk::SimulatedDisk;
-use crate::host::{CLIENTS, DATA_DIR, KEY_RING};
+use crate::host::{DATA_DIR, KEY_RING};
+use crate::network::CLIENTS;
+use crate::progress::PATIENCE;
 use crate::randomness::Dice;
-use crate::scenario::PATIENCE;
 use crate::{observer, time};
 
 thread_local! {

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::{LOOK_INTERVAL, PATIENCE, World};
 use crate::broken_links::{Breakage, check_all_serve};
-use crate::host::CLIENTS;
+use crate::network::CLIENTS;
 use crate::randomness::Dice;
 use crate::time;
 

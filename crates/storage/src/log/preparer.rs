@@ -38,7 +38,7 @@ enum Worker {
     },
     /// In a simulation, which has no threads, the writer does this work itself.
     Writer {
-        shelf: Shelf,
+        files: SpareFiles,
         prepared: VecDeque<Prepared>,
     },
 }
@@ -50,15 +50,15 @@ impl Preparer {
         segment_bytes: u64,
         spares: VecDeque<u64>,
     ) -> Result<Self, StorageError> {
-        let mut shelf = Shelf { disk, directory, segment_bytes, spares, retired: VecDeque::new() };
+        let mut files = SpareFiles { disk, directory, segment_bytes, spares, retired: VecDeque::new() };
         if threads::are_simulated() {
-            return Ok(Self { worker: Worker::Writer { shelf, prepared: VecDeque::new() }, asked: false });
+            return Ok(Self { worker: Worker::Writer { files, prepared: VecDeque::new() }, asked: false });
         }
         let (requests, received) = channel();
         let (reply, prepared) = channel();
         let serve = move || {
             for request in received {
-                if let Some(file) = shelf.serve(request) {
+                if let Some(file) = files.serve(request) {
                     // If this fails, the log is being closed, and nobody is waiting for the answer.
                     drop(reply.send(file));
                 }
@@ -97,7 +97,7 @@ impl Preparer {
         match &mut self.worker {
             // If this fails, the thread has panicked, which the next `receive` reports.
             Worker::Thread { requests, .. } => drop(requests.as_ref().map(|requests| requests.send(request))),
-            Worker::Writer { shelf, prepared } => prepared.extend(shelf.serve(request)),
+            Worker::Writer { files, prepared } => prepared.extend(files.serve(request)),
         }
     }
 
@@ -122,7 +122,7 @@ impl Drop for Preparer {
 }
 
 /// The thread's data.
-struct Shelf {
+struct SpareFiles {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
     segment_bytes: u64,
@@ -131,7 +131,7 @@ struct Shelf {
     retired: VecDeque<(u64, Arc<dyn DiskFile>)>,
 }
 
-impl Shelf {
+impl SpareFiles {
     /// Carries out a request. Returns the prepared segment if one was requested.
     fn serve(&mut self, request: Request) -> Option<Prepared> {
         match request {

@@ -19,13 +19,13 @@ const GAP_BYTES: u64 = 4 << 10;
 const READ_BYTES: u64 = 1 << 20;
 
 /// The position of an entry to read.
-pub(super) struct Place {
+pub(super) struct EntryLocation {
     pub(super) index: u64,
     pub(super) position: Position,
     pub(super) file: Arc<dyn DiskFile>,
 }
 
-impl Place {
+impl EntryLocation {
     fn span(&self) -> Range<u64> {
         let start = u64::from(self.position.offset);
         start..start + u64::from(self.position.length)
@@ -40,7 +40,7 @@ pub(super) fn read(
     range: Range<u64>,
     max_bytes: usize,
 ) -> Result<Vec<Arc<EncodedEntry>>, StorageError> {
-    let mut places: Vec<Place> = Vec::new();
+    let mut locations: Vec<EntryLocation> = Vec::new();
     {
         // Get the files while holding this lock: a segment is only removed after its entries' positions have changed, so the files still
         // exist.
@@ -50,23 +50,26 @@ pub(super) fn read(
             let missing = || damaged(shard_id, index, "the entry is missing");
             let position = *on_disk.position(index).ok_or_else(missing)?;
             bytes += position.length as usize;
-            if bytes > max_bytes && !places.is_empty() {
+            if bytes > max_bytes && !locations.is_empty() {
                 break;
             }
-            let file = match places.last() {
+            let file = match locations.last() {
                 Some(last) if last.position.segment == position.segment => last.file.clone(),
                 _ => files.get(position.segment).ok_or_else(missing)?,
             };
-            places.push(Place { index, position, file });
+            locations.push(EntryLocation { index, position, file });
         }
     }
-    read_places(shard_id, &places)
+    read_locations(shard_id, &locations)
 }
 
-pub(super) fn read_places(shard_id: u32, places: &[Place]) -> Result<Vec<Arc<EncodedEntry>>, StorageError> {
-    let mut entries = Vec::with_capacity(places.len());
+pub(super) fn read_locations(
+    shard_id: u32,
+    locations: &[EntryLocation],
+) -> Result<Vec<Arc<EncodedEntry>>, StorageError> {
+    let mut entries = Vec::with_capacity(locations.len());
     let mut buffer = Vec::new();
-    let mut rest = places;
+    let mut rest = locations;
     while let Some(first) = rest.first() {
         let mut span = first.span();
         let mut count = 1;
@@ -87,19 +90,19 @@ pub(super) fn read_places(shard_id: u32, places: &[Place]) -> Result<Vec<Arc<Enc
             std::io::ErrorKind::UnexpectedEof => damaged(shard_id, first.index, "its segment has been cut off"),
             _ => StorageError::Failed(format!("read the log of shard {shard_id}, index {}: {error}", first.index)),
         })?;
-        for place in &rest[..count] {
-            let start = (place.span().start - span.start) as usize;
-            entries.push(check(shard_id, place, &buffer[start..start + place.position.length as usize])?);
+        for location in &rest[..count] {
+            let start = (location.span().start - span.start) as usize;
+            entries.push(check(shard_id, location, &buffer[start..start + location.position.length as usize])?);
         }
         rest = &rest[count..];
     }
     Ok(entries)
 }
 
-fn check(shard_id: u32, place: &Place, bytes: &[u8]) -> Result<Arc<EncodedEntry>, StorageError> {
-    if crc32c::crc32c(bytes) != place.position.crc {
-        return Err(damaged(shard_id, place.index, "the entry does not match its checksum"));
+fn check(shard_id: u32, location: &EntryLocation, bytes: &[u8]) -> Result<Arc<EncodedEntry>, StorageError> {
+    if crc32c::crc32c(bytes) != location.position.crc {
+        return Err(damaged(shard_id, location.index, "the entry does not match its checksum"));
     }
-    let LogId { term, index } = stored_id(shard_id, place.index, bytes)?;
+    let LogId { term, index } = stored_id(shard_id, location.index, bytes)?;
     Ok(Arc::new(EncodedEntry { term, index, bytes: Bytes::copy_from_slice(bytes) }))
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::Core;
 use super::entry::EncodedEntry;
-use super::reader::{Place, read_places};
+use super::reader::{EntryLocation, read_locations};
 use super::space::Space;
 use crate::StorageError;
 
@@ -38,7 +38,7 @@ pub(super) fn collect(
         && let Some((segment, shard_id, (first, last))) = space.oldest()
     {
         let file = core.files.get(segment);
-        let mut places = Vec::new();
+        let mut locations = Vec::new();
         let mut next = None;
         for (index, position) in core.known_shard(shard_id)?.on_disk.lock().lying_in(segment, first..=last) {
             if bytes >= bytes_max {
@@ -48,9 +48,9 @@ pub(super) fn collect(
             let file =
                 file.clone().ok_or_else(|| StorageError::Failed(format!("the log's segment {segment} is not open")))?;
             bytes += position.length as usize;
-            places.push(Place { index, position, file });
+            locations.push(EntryLocation { index, position, file });
         }
-        let entries = read_places(shard_id, &places)?;
+        let entries = read_locations(shard_id, &locations)?;
         runs.extend(
             entries.chunk_by(|a, b| a.index + 1 == b.index).map(|entries| Run { shard_id, entries: entries.to_vec() }),
         );

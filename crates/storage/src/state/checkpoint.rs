@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use cirrus_machine::{Disk, Kind};
 
 use super::rocksdb_store::LOG;
-use super::{Applied, store};
+use super::{Applied, backend};
 use crate::{SharedResources, StorageError};
 
 /// A complete checkpoint on disk.
@@ -38,7 +38,8 @@ impl Checkpoint {
     pub fn open(directory: &Path, resources: &SharedResources) -> Result<Self, StorageError> {
         let refused = |what: String| StorageError::Refused(format!("checkpoint {}: {what}", directory.display()));
         let files = list(&**resources.disk(), directory).map_err(&refused)?;
-        let applied = store::applied_of_checkpoint(directory, resources).map_err(|error| refused(error.to_string()))?;
+        let applied =
+            backend::applied_of_checkpoint(directory, resources).map_err(|error| refused(error.to_string()))?;
         if applied.log_id.is_none() {
             return Err(refused("it has no applied id".to_owned()));
         }

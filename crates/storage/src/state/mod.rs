@@ -23,10 +23,12 @@
 //! | `replica` | to which replica the state belongs |
 //! | `generation` | which directory is the live one, and how it is replaced |
 
+mod backend;
 mod checkpoint;
 mod generation;
 mod hash;
 mod memory_store;
+pub(crate) mod metric_descriptions;
 mod read;
 mod recent;
 mod replica;
@@ -109,7 +111,7 @@ struct Live {
 
 impl Live {
     fn open(directory: PathBuf, resources: &SharedResources) -> Result<Self, StorageError> {
-        let store = store::open(&directory, resources)?;
+        let store = backend::open(&directory, resources)?;
         let applied = store::applied(|table, key| store.get(table, key))?;
         Ok(Self {
             store,
@@ -372,16 +374,3 @@ fn change_of(effect: &Effect) -> Result<Change<'_>, StorageError> {
 
 #[cfg(test)]
 mod tests;
-
-pub(crate) fn describe_metrics() {
-    metrics::describe_counter!("cirrus_state_apply_bytes_total", "Size of the changes that were applied");
-    metrics::describe_histogram!("cirrus_state_checkpoint_seconds", "Time for creating a snapshot for a follower");
-    metrics::describe_histogram!("cirrus_state_flush_seconds", "Time for flushing a state to disk");
-    metrics::describe_counter!("cirrus_state_installs_total", "Snapshots that were installed");
-    metrics::describe_counter!(
-        "cirrus_state_write_back_bytes_total",
-        "Size of the buffers that were written to RocksDB"
-    );
-    metrics::describe_histogram!("cirrus_state_write_back_seconds", "Time for writing a full buffer to RocksDB");
-    metrics::describe_counter!("cirrus_state_write_stalls_total", "Waits until a full buffer was written");
-}

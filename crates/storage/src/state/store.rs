@@ -6,12 +6,10 @@ use bytes::Bytes;
 use cirrus_proto::internal::v1::{LogId, StoredMembership};
 use prost::Message;
 
-use super::memory_store::MemoryStore;
 use super::recent::Buffer;
-use super::rocksdb_store::RocksDbStore;
 use super::tables::{APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP};
 use super::{Applied, StateStatistics, Visit};
-use crate::{SharedResources, StorageError};
+use crate::StorageError;
 
 /// The tables of one state. Each table is identified by its name, and its keys are in byte order.
 ///
@@ -68,22 +66,6 @@ pub(super) trait StoreSnapshot: Send + Sync {
         fills_cache: bool,
         visit: &mut Visit<'_>,
     ) -> Result<(), StorageError>;
-}
-
-/// Opens or creates the store in a directory.
-pub(super) fn open(directory: &Path, resources: &SharedResources) -> Result<Box<dyn Store>, StorageError> {
-    Ok(match resources.rocksdb() {
-        Some(rocksdb) => Box::new(RocksDbStore::open(directory, resources.config(), rocksdb)?),
-        None => Box::new(MemoryStore::open(resources.disk().clone(), directory)?),
-    })
-}
-
-/// Checks the store in a checkpoint, and returns its position in the log.
-pub(super) fn applied_of_checkpoint(directory: &Path, resources: &SharedResources) -> Result<Applied, StorageError> {
-    match resources.rocksdb() {
-        Some(rocksdb) => RocksDbStore::applied_of_checkpoint(directory, resources.config(), rocksdb),
-        None => MemoryStore::applied_of_checkpoint(&**resources.disk(), directory),
-    }
 }
 
 /// Reads a state's position in the log. It is stored under two keys, which are only guaranteed to match if `get` reads from a snapshot or

@@ -26,7 +26,7 @@ use crate::node_client::{NodeClient, certainly_refused};
 use crate::wait::eventually;
 
 /// A library with a Lua function that works like `Increment`, in the style of scripts for Tokyo Tyrant.
-pub const COUNTER_LIBRARY: &str = include_str!("../lua/counter.lua");
+pub const COUNTER_LIBRARY: &str = include_str!("../../lua/counter.lua");
 /// Name of the procedure in [`COUNTER_LIBRARY`] if the library is uploaded as "counter".
 pub const COUNTER_PROCEDURE: &str = "counter.incr";
 

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use rusqlite::types::Value;
 use sqllogictest::{DefaultColumnType, QueryExpect, Record, SortMode};
 
-use super::cirrus::{Asked, CirrusDatabase};
+use super::cirrus::{CirrusAnswer, CirrusDatabase};
 use super::expected::{Labels, statement_is_as_expected};
 use super::plain::Plain;
 use super::temporary::Temporary;
@@ -174,12 +174,12 @@ impl Both {
             return Ok(Ran::Otherwise);
         }
         let cirrus = match self.database.run(&self.temporary.statements(), sql, is_query)? {
-            Asked::Answered(answer) => answer,
-            Asked::NotAllowed(message) if word == "PRAGMA" => {
+            CirrusAnswer::Answered(answer) => answer,
+            CirrusAnswer::NotAllowed(message) if word == "PRAGMA" => {
                 self.report.not_compared.add(location, sql, message);
                 return Ok(Ran::Otherwise);
             }
-            Asked::NotAllowed(message) => Err(message),
+            CirrusAnswer::NotAllowed(message) => Err(message),
         };
         let plain = self.plain.run(sql);
         if plain.is_ok() && !matches!(&*word, "SELECT" | "VALUES") {
@@ -196,8 +196,8 @@ impl Both {
     fn check_integrity(&mut self, name: &str) -> Result<()> {
         let sql = "PRAGMA integrity_check";
         let found = match self.database.run(&[], sql, false)? {
-            Asked::Answered(answer) => answer,
-            Asked::NotAllowed(message) => Err(message),
+            CirrusAnswer::Answered(answer) => answer,
+            CirrusAnswer::NotAllowed(message) => Err(message),
         };
         if found != Ok(Rows { columns: 1, rows: vec![vec![Value::Text("ok".to_owned())]] }) {
             self.report.different.add(name, sql, format!("  cirrus: {}", told(&found, None)));

@@ -17,7 +17,7 @@ pub struct CirrusDatabase {
 }
 
 /// Cirrus' answer to a statement.
-pub(super) enum Asked {
+pub(super) enum CirrusAnswer {
     /// SQLite's answer, or the message of a Cirrus error other than `SQL_NOT_ALLOWED`. This message begins with the error's reason.
     Answered(Answer),
     /// The message of a `SQL_NOT_ALLOWED` error.
@@ -35,7 +35,7 @@ impl CirrusDatabase {
     ///
     /// # Errors
     /// If the cluster does not answer, and the outcome is therefore unknown.
-    pub(super) fn run(&self, before: &[String], sql: &str, reads: bool) -> Result<Asked, ClientError> {
+    pub(super) fn run(&self, before: &[String], sql: &str, reads: bool) -> Result<CirrusAnswer, ClientError> {
         if reads && before.is_empty() {
             match self.query(sql) {
                 Err(error) if must_execute(&error) => {}
@@ -74,18 +74,18 @@ fn must_execute(error: &ClientError) -> bool {
     matches!(error.reason(), Some(Reason::DatabaseNotFound | Reason::SqlReadOnly))
 }
 
-fn asked(answered: Result<Vec<SqlResult>, ClientError>) -> Result<Asked, ClientError> {
+fn asked(answered: Result<Vec<SqlResult>, ClientError>) -> Result<CirrusAnswer, ClientError> {
     let error = match answered {
-        Ok(results) => return Ok(Asked::Answered(Ok(results.last().map(rows).unwrap_or_default()))),
+        Ok(results) => return Ok(CirrusAnswer::Answered(Ok(results.last().map(rows).unwrap_or_default()))),
         Err(error) => error,
     };
     let sqlite_message = error.failure.as_ref().and_then(|failure| failure.metadata.get("sqlite_message").cloned());
     match (error.reason(), sqlite_message) {
-        (Some(Reason::SqlInvalid | Reason::SqlConstraint), Some(message)) => Ok(Asked::Answered(Err(message))),
-        (Some(Reason::SqlNotAllowed), _) => Ok(Asked::NotAllowed(error.to_string())),
+        (Some(Reason::SqlInvalid | Reason::SqlConstraint), Some(message)) => Ok(CirrusAnswer::Answered(Err(message))),
+        (Some(Reason::SqlNotAllowed), _) => Ok(CirrusAnswer::NotAllowed(error.to_string())),
         // The outcome is known: the statement failed.
         (Some(_), _) if !error.outcome_unknown && !error.is_unavailable() => {
-            Ok(Asked::Answered(Err(error.to_string())))
+            Ok(CirrusAnswer::Answered(Err(error.to_string())))
         }
         _ => Err(error),
     }

@@ -1,0 +1,7 @@
+//! Clients that put a load on a cluster, and the checks of what they saw.
+
+pub mod checker;
+pub mod history;
+pub mod steady_load;
+pub mod workload;
+pub mod writers;
