@@ -41,8 +41,8 @@ pub enum ThreadKind {
 pub enum Stopped {
     /// The command failed.
     Failed(Failure),
-    /// The command would block a [`ThreadKind::Shared`] thread, because it runs long or must wait: evaluate it again on the shard's
-    /// own thread.
+    /// The command would block a [`ThreadKind::Shared`] thread, because it runs long or must wait: evaluate it again on the shard's own
+    /// thread.
     NeedsOwnThread,
 }
 

@@ -5,8 +5,7 @@
 //!     ├────────────┼───── keep ─────────────┼──── up to snapshot_* ──┤
 //!                  └ earlier if a reachable follower needs older entries, but at most catch_up_bytes are kept
 //! ```
-//! The decision is a pure function of these positions and sizes. [`trimming`](crate::replication::trimming) collects them, and
-//! carries out the plan.
+//! The decision is a pure function of these positions and sizes. `replication/trimming.rs` collects them, and carries out the plan.
 
 use cirrus_storage::ShardLog;
 
