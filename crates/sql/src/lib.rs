@@ -24,7 +24,7 @@
 //! - SQLite sees only one file, that of the running request. Journals, sorters and temporary tables stay in memory, and no file on the
 //!   machine is opened.
 //! - Every request ends: CPU time, memory, results, values and the size of the database are limited, and another thread can end it with a
-//!   kill flag. Built-in functions cannot be interrupted, but take at most linear time.
+//!   kill flag. It can be stopped at any instruction, and no function takes long (`functions/`).
 //! - A request leaves nothing on its connection for the next one: no temporary tables, foreign key setting or last row id.
 //! - No statement, file or body can make this crate panic. If the code around SQLite panicked all the same, only the request would fail,
 //!   and its connection would be closed.

@@ -1,19 +1,28 @@
-//! Replaces the functions of SQLite that take much more than linear time. The replacements return the same results in limited time, except
-//! that `json_patch` and `jsonb_patch` refuse long arguments.
+//! Bounds the time that one call of a function takes, since a request can only be stopped between two instructions.
 //!
-//! A request that takes too long can be stopped between two operations of SQLite's virtual machine, but not within a function. SQLite's own
-//! `instr` would take half a minute to search a megabyte for another megabyte, and could not be stopped.
+//! `catalog.rs` lists every function with the reason why it is bounded. Those that take much more than linear time are replaced in this
+//! file, or watched by `guard.rs`. SQLite's own `instr` would take half a minute to search a megabyte for another megabyte.
 
+mod catalog;
+mod guard;
+mod pattern;
 mod percentile;
 
 use std::borrow::Cow;
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use memchr::memmem;
 use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::{ToSql, ToSqlOutput, Value, ValueRef};
 use rusqlite::{Connection, Error, Result, ffi};
+
+pub(crate) use self::pattern::PATTERN_BYTES_MAX;
+use crate::sqlite::errors::interrupted;
+use crate::sqlite::running::must_stop;
+
+/// A function that takes long for each character asks after this many whether to go on.
+const CHARACTERS_BETWEEN_CHECKS: usize = 4096;
 
 /// Maximum size of the arguments for a function that takes quadratic time, in bytes. With arguments of this size, it takes at most half a
 /// second.
@@ -38,6 +47,8 @@ pub(crate) fn define(connection: &Connection, value_bytes: usize) -> Result<()> 
             })?;
         }
     }
+    connection.create_scalar_function(c"unhex", 2, flags, unhex)?;
+    guard::install(connection)?;
     percentile::define(connection, flags)?;
     let flags = flags | FunctionFlags::SQLITE_RESULT_SUBTYPE;
     connection.create_scalar_function(c"json_patch", 2, flags, |context: &mut Context<'_>| {
@@ -110,6 +121,7 @@ fn trim(context: &mut Context<'_>, start: bool, end: bool) -> Result<Option<Text
     let set = set.split(|byte| *byte == 0).next().unwrap_or_default();
     let mut places: HashMap<&[u8], usize> = HashMap::new();
     for (place, character) in split_characters(set).enumerate() {
+        poll(place)?;
         if character.len() <= CHARACTER_BYTES_MAX {
             places.entry(character).or_insert(place);
         }
@@ -121,17 +133,55 @@ fn trim(context: &mut Context<'_>, start: bool, end: bool) -> Result<Option<Text
         let place = |length| places.get(if at_end { &rest[rest.len() - length..] } else { &rest[..length] });
         lengths.filter_map(|length| Some((*place(length)?, length))).min().map(|(_, length)| length)
     };
+    let mut trimmed = 0;
     if start {
         while let Some(length) = matching(rest, false) {
+            trimmed += 1;
+            poll(trimmed)?;
             rest = &rest[length..];
         }
     }
     if end {
         while let Some(length) = matching(rest, true) {
+            trimmed += 1;
+            poll(trimmed)?;
             rest = &rest[..rest.len() - length];
         }
     }
     Ok(Some(Text(rest.to_vec())))
+}
+
+/// Decodes pairs of hexadecimal digits, between which the characters of the second argument may stand.
+fn unhex(context: &mut Context<'_>) -> Result<Option<Vec<u8>>> {
+    let (Some(hex), Some(ignored)) = (text(context.get_raw(0))?, text(context.get_raw(1))?) else { return Ok(None) };
+    let mut set = BTreeSet::new();
+    for (place, character) in pattern::code_points(&ignored).enumerate() {
+        poll(place)?;
+        set.insert(character);
+    }
+    let digit = |character: u32| char::from_u32(character)?.to_digit(16);
+    let (mut characters, mut bytes) = (pattern::code_points(pattern::until_nul(&hex)).enumerate(), Vec::new());
+    while let Some((place, character)) = characters.next() {
+        poll(place)?;
+        match digit(character) {
+            Some(high) => match characters.next().and_then(|(_, low)| digit(low)) {
+                Some(low) => bytes.push((high << 4 | low) as u8),
+                None => return Ok(None),
+            },
+            None if set.contains(&character) => {}
+            None => return Ok(None),
+        }
+    }
+    Ok(Some(bytes))
+}
+
+/// Fails now and then if the request must end. `done` counts the characters so far.
+fn poll(done: usize) -> Result<()> {
+    if done % CHARACTERS_BETWEEN_CHECKS == CHARACTERS_BETWEEN_CHECKS - 1 && must_stop() {
+        Err(interrupted())
+    } else {
+        Ok(())
+    }
 }
 
 /// Calls SQLite's own function if its arguments are short enough.
@@ -141,6 +191,9 @@ fn bounded(context: &mut Context<'_>, sql: &str) -> Result<Value> {
     if bytes > QUADRATIC_BYTES_MAX {
         let problem = format!("JSON to patch of {bytes} bytes, above the limit of {QUADRATIC_BYTES_MAX}");
         return Err(Error::UserFunctionError(problem.into()));
+    }
+    if must_stop() {
+        return Err(interrupted());
     }
     plain(|connection| connection.prepare_cached(sql)?.query_row(values.map(ToSqlOutput::Borrowed), |row| row.get(0)))
 }
@@ -214,7 +267,7 @@ mod tests {
             crate::initialize().unwrap();
             let (bounded, plain) = (Connection::open_in_memory().unwrap(), Connection::open_in_memory().unwrap());
             define(&bounded, 1_000_000).unwrap();
-            for call in ["instr(?1, ?2)", "replace(?1, ?2, ?3)", "trim(?1)", "trim(?1, ?2)", "ltrim(?1, ?2)", "rtrim(?1, ?2)"] {
+            for call in ["instr(?1, ?2)", "replace(?1, ?2, ?3)", "trim(?1)", "trim(?1, ?2)", "ltrim(?1, ?2)", "rtrim(?1, ?2)", "unhex(?1, ?2)"] {
                 let count = call.matches('?').count();
                 let sql = format!("SELECT typeof({call}), CAST({call} AS BLOB)");
                 let ask = |connection: &Connection| -> Result<(String, Value)> {

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
 
-/// Number of operations between two callbacks from SQLite. A thousand take about ten microseconds.
-pub(crate) const OPERATIONS_BETWEEN_CHECKS: i32 = 1000;
+/// Number of operations between two callbacks from SQLite. Each may process a megabyte, in a few milliseconds.
+pub(crate) const OPERATIONS_BETWEEN_CHECKS: i32 = 50;
 
 /// Until a request has used one tenth of its budget, it is charged for the elapsed time.
 const FREE_SHARE: u32 = 10;

@@ -10,6 +10,13 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi;
 
+use crate::sqlite::running::must_stop;
+
+/// An allocation of this size, and every so many smaller ones, fails if the request must end. This stops work that SQLite does without
+/// running instructions: compiling, and the insides of functions and virtual tables.
+const CHECKED_BYTES: c_int = 16 * 1024;
+const ALLOCATIONS_BETWEEN_CHECKS: u32 = 256;
+
 /// Size of one slot in a connection's buffer for small, short-lived objects. With SQLite's default of 48 KB, the buffer would take half the
 /// memory of a tiny open database. A quarter of that is just as fast for typical requests.
 const LOOKASIDE_BYTES: c_int = 1200;
@@ -20,6 +27,7 @@ thread_local! {
     static NET: Cell<i64> = const { Cell::new(0) };
     /// The limit on `NET`.
     static LIMIT: Cell<i64> = const { Cell::new(i64::MAX) };
+    static ALLOCATIONS: Cell<u32> = const { Cell::new(0) };
 }
 
 /// Limits how much SQLite may allocate on this thread. Dropping it ends the limit.
@@ -29,9 +37,10 @@ pub(crate) struct Allowance {
 }
 
 impl Allowance {
+    /// With `usize::MAX`, no allocation fails, even if the request's time is up.
     pub(crate) fn begin(bytes: usize) -> Allowance {
         let began = NET.get();
-        let limit = began.saturating_add(i64::try_from(bytes).unwrap_or(i64::MAX));
+        let limit = i64::try_from(bytes).map_or(i64::MAX, |bytes| began.saturating_add(bytes));
         Allowance { began, outer_limit: LIMIT.replace(limit) }
     }
 
@@ -124,10 +133,18 @@ fn inner() -> &'static Inner {
     INNER.get().expect("the counting functions are known to SQLite only once this is set")
 }
 
+/// Whether SQLite may allocate this many more bytes.
+fn allows(bytes: c_int) -> bool {
+    let (limit, count) = (LIMIT.get(), ALLOCATIONS.get().wrapping_add(1));
+    ALLOCATIONS.set(count);
+    let is_checked = limit != i64::MAX && (bytes >= CHECKED_BYTES || count.is_multiple_of(ALLOCATIONS_BETWEEN_CHECKS));
+    NET.get().saturating_add(i64::from(bytes)) <= limit && !(is_checked && must_stop())
+}
+
 /// SAFETY: SQLite calls these three functions under the same conditions as those of its own allocator.
 #[allow(unsafe_code)]
 unsafe extern "C" fn counted_malloc(bytes: c_int) -> *mut c_void {
-    if NET.get().saturating_add(i64::from(bytes)) > LIMIT.get() {
+    if !allows(bytes) {
         return std::ptr::null_mut();
     }
     // SAFETY: see above.
@@ -155,7 +172,7 @@ unsafe extern "C" fn counted_free(allocated: *mut c_void) {
 unsafe extern "C" fn counted_realloc(allocated: *mut c_void, bytes: c_int) -> *mut c_void {
     // SAFETY: see above.
     let before = unsafe { (inner().size)(allocated) };
-    if bytes > before && NET.get().saturating_add(i64::from(bytes - before)) > LIMIT.get() {
+    if bytes > before && !allows(bytes - before) {
         return std::ptr::null_mut();
     }
     // SAFETY: see above.

@@ -38,7 +38,7 @@ const MODULES: &[&str] =
     &["dbstat", "fts3", "fts3tokenize", "fts4", "fts4aux", "fts5", "fts5vocab", "rtree", "rtree_i32"];
 
 /// Functions that load code, or that use a memory address.
-const REFUSED_FUNCTIONS: &[&str] = &["load_extension", "fts3_tokenizer"];
+pub(crate) const REFUSED_FUNCTIONS: &[&str] = &["load_extension", "fts3_tokenizer"];
 
 /// The source of the statements that are being compiled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +71,8 @@ pub(crate) struct Noticed {
     pub(crate) pragma: bool,
     /// Whether the last statement switches foreign keys on or off.
     pub(crate) switches_foreign_keys: bool,
+    /// Whether the last statement creates a virtual table.
+    pub(crate) virtual_table: bool,
     /// Whether a temporary object was created, which the connection would keep.
     pub(crate) temporary: bool,
 }
@@ -101,11 +103,21 @@ impl Authorizer {
     /// Resets the state that belongs to a single statement. Must be called before each statement.
     pub(crate) fn next_statement(&self) {
         self.refused.take();
-        self.noticed.set(Noticed { pragma: false, switches_foreign_keys: false, ..self.noticed.get() });
+        self.noticed.set(Noticed {
+            pragma: false,
+            switches_foreign_keys: false,
+            virtual_table: false,
+            ..self.noticed.get()
+        });
     }
 
     pub(crate) fn noticed(&self) -> Noticed {
         self.noticed.get()
+    }
+
+    /// Records why a running statement is refused.
+    pub(crate) fn refuse(&self, reason: String) {
+        self.refused.replace(Some(reason));
     }
 
     pub(crate) fn take_refused(&self) -> Option<String> {
@@ -160,6 +172,7 @@ impl Authorizer {
                 self.check_pragma(&name, pragma_value.is_some(), read_only)
             }
             AuthAction::CreateVtable { module_name, .. } => {
+                noticed.virtual_table = true;
                 let known = MODULES.iter().any(|known| known.eq_ignore_ascii_case(module_name));
                 (!known).then(|| format!("virtual tables of the module {module_name} are refused"))
             }

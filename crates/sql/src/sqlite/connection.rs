@@ -10,7 +10,7 @@ use rusqlite::{Connection, OpenFlags, Result, ffi};
 
 use crate::functions;
 use crate::limits::budget::OPERATIONS_BETWEEN_CHECKS;
-use crate::sqlite::running::ask;
+use crate::sqlite::running::{ask, must_stop};
 use crate::sqlite::vfs;
 
 /// Size of a connection's page cache, in KiB. Pages that do not fit are read from the shard's state again.
@@ -27,7 +27,7 @@ const LIMITS: &[(Limit, i32)] = &[
     (Limit::SQLITE_LIMIT_COMPOUND_SELECT, 500),
     (Limit::SQLITE_LIMIT_VDBE_OP, 1_000_000),
     (Limit::SQLITE_LIMIT_FUNCTION_ARG, 127),
-    (Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, 256),
+    (Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, functions::PATTERN_BYTES_MAX as i32),
     (Limit::SQLITE_LIMIT_VARIABLE_NUMBER, 32_766),
     (Limit::SQLITE_LIMIT_TRIGGER_DEPTH, 100),
     (Limit::SQLITE_LIMIT_WORKER_THREADS, 0),
@@ -101,10 +101,6 @@ fn configure(
 
 fn as_limit(bytes: usize) -> i32 {
     i32::try_from(bytes).unwrap_or(i32::MAX)
-}
-
-fn must_stop() -> bool {
-    ask(|running| running.budget.is_exhausted()).unwrap_or(false)
 }
 
 fn decide(context: AuthContext<'_>) -> Authorization {

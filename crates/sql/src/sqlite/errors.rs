@@ -28,6 +28,7 @@ pub(crate) fn failure(error: &Error, running: &Running<'_>, limits: &SqlLimits) 
         }
         Some(Stop::Killed) => Failure::new(Reason::SqlKilled, "the request was killed"),
         None => match (code, refused) {
+            (ffi::SQLITE_TOOBIG, Some(refused)) => Failure::new(Reason::SqlTooLarge, refused),
             (_, Some(refused)) => Failure::new(Reason::SqlNotAllowed, refused),
             (ffi::SQLITE_AUTH, None) => Failure::new(Reason::SqlNotAllowed, message.clone()),
             (ffi::SQLITE_CONSTRAINT, None) => Failure::new(Reason::SqlConstraint, message.clone()),
@@ -62,7 +63,14 @@ pub(crate) fn failure(error: &Error, running: &Running<'_>, limits: &SqlLimits) 
 
 /// Whether the connection may be unfit for the next request after this failure.
 pub(crate) fn spoils_connection(failure: &Failure) -> bool {
-    matches!(failure.reason, Reason::Internal | Reason::DatabaseDamaged | Reason::SqlMemory)
+    use Reason::{DatabaseDamaged, Internal, SqlKilled, SqlMemory, SqlTimeout};
+    // A request may be stopped by failing its allocations.
+    matches!(failure.reason, Internal | DatabaseDamaged | SqlMemory | SqlTimeout | SqlKilled)
+}
+
+/// Returns the error of work that was stopped because the request must end.
+pub(crate) fn interrupted() -> Error {
+    Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_INTERRUPT), None)
 }
 
 fn codes(error: &Error) -> (i32, i32) {

@@ -98,3 +98,8 @@ pub(crate) fn run<R>(running: &Running<'_>, work: impl FnOnce() -> R) -> R {
 pub(crate) fn ask<R>(question: impl FnOnce(&Running<'_>) -> R) -> Option<R> {
     RUNNING.is_set().then(|| RUNNING.with(|running| question(running)))
 }
+
+/// Whether the request that is running on this thread must end.
+pub(crate) fn must_stop() -> bool {
+    ask(|running| running.budget.is_exhausted()).unwrap_or(false)
+}

@@ -20,6 +20,9 @@ use crate::statement::{Cell, Column, Parameters, Part, ResultSet, Statement, Tak
 /// The declared types that SQLite stores as a code, not as text, and therefore returns in capitals.
 const STANDARD_TYPES: &[&str] = &["ANY", "BLOB", "INT", "INTEGER", "REAL", "TEXT"];
 
+/// Maximum length of CREATE VIRTUAL TABLE. Tokenizers take quadratic time to read their options, and cannot be stopped while they do.
+pub(crate) const VIRTUAL_TABLE_BYTES_MAX: usize = 32 * 1024;
+
 pub(crate) struct Session<'s> {
     connection: &'s Connection,
     running: &'s Running<'s>,
@@ -114,7 +117,8 @@ impl<'s> Session<'s> {
         self.running.authorizer.transaction_began();
         let outcome = work().and_then(|result| self.internal("COMMIT").map(|()| result));
         if outcome.is_err() && !self.connection.is_autocommit() {
-            self.internal("ROLLBACK")?;
+            // After a stop, the rollback may be stopped as well. The connection is then closed instead.
+            self.internal("ROLLBACK").or_else(|failure| self.running.budget.stopped().map(drop).ok_or(failure))?;
         }
         outcome
     }
@@ -260,6 +264,17 @@ impl<'s> Session<'s> {
     fn step(&self, statement: &mut rusqlite::Statement<'_>, read_only: bool) -> Result<ResultSet, Failure> {
         if read_only && !statement.readonly() {
             return Err(Failure::new(Reason::SqlReadOnly, "a query only reads, and the statement writes"));
+        }
+        if self.running.authorizer.noticed().virtual_table {
+            let (actual, limit) =
+                (statement.expanded_sql().map_or(usize::MAX, |sql| sql.len()), VIRTUAL_TABLE_BYTES_MAX);
+            if actual > limit {
+                return Err(Failure::too_large(Reason::SqlTooLarge, "CREATE VIRTUAL TABLE", actual, limit));
+            }
+        }
+        // Each statement may be too short to reach a check of its own.
+        if self.running.budget.is_exhausted() {
+            return Err(self.failure(&errors::interrupted()));
         }
         let changes = || (self.connection.total_changes(), self.connection.changes());
         let changes_before = changes();

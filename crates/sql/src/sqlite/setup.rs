@@ -1,5 +1,6 @@
 //! Sets up SQLite itself, once per process.
 
+use std::ffi::{c_char, c_int};
 use std::sync::OnceLock;
 
 use cirrus_proto::Failure;
@@ -15,14 +16,33 @@ pub fn initialize() -> Result<(), Failure> {
     let set_up = || {
         memory::install().map_err(|code| failed("bounding SQLite's memory", code))?;
         vfs::register().map_err(|code| failed("registering the file system of databases", code))?;
+        switch_off_profiler().map_err(|code| failed("switching off SQLite's profiler", code))?;
         check_options()
     };
     OUTCOME.get_or_init(set_up).clone()
 }
 
+/// `.cargo/config.toml` compiles the profiler in, only for the place at which it runs. It would slow down every connection.
+#[allow(unsafe_code)]
+fn switch_off_profiler() -> Result<(), c_int> {
+    unsafe extern "C" fn on_open(
+        db: *mut ffi::sqlite3,
+        _: *mut *mut c_char,
+        _: *const ffi::sqlite3_api_routines,
+    ) -> c_int {
+        // SAFETY: SQLite passes the connection that it is opening. The option takes a value, and an optional pointer to the new value.
+        unsafe {
+            ffi::sqlite3_db_config(db, ffi::SQLITE_DBCONFIG_STMT_SCANSTATUS, 0 as c_int, std::ptr::null_mut::<c_int>())
+        }
+    }
+    // SAFETY: the function is static, and opens no connection.
+    let code = unsafe { ffi::sqlite3_auto_extension(Some(on_open)) };
+    if code == ffi::SQLITE_OK { Ok(()) } else { Err(code) }
+}
+
 /// Cargo ignores `.cargo/config.toml` if it is started outside the repository. Such a node would answer differently from the others.
 fn check_options() -> Result<(), Failure> {
-    let ask = "SELECT sqlite_compileoption_used('ENABLE_MATH_FUNCTIONS')";
+    let ask = "SELECT sqlite_compileoption_used('ENABLE_STMT_SCANSTATUS')";
     match Connection::open_in_memory().and_then(|connection| connection.query_row(ask, [], |row| row.get(0))) {
         Ok(true) => Ok(()),
         Ok(false) => Err(Failure::internal("SQLite was compiled without LIBSQLITE3_FLAGS: build with scripts/build")),

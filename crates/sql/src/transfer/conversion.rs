@@ -13,7 +13,7 @@ use crate::schema::quoted;
 use crate::sqlite::connection::{Purpose, open};
 use crate::sqlite::errors;
 use crate::sqlite::running::{Running, run};
-use crate::sqlite::session::Session;
+use crate::sqlite::session::{Session, VIRTUAL_TABLE_BYTES_MAX};
 use crate::storage::stored::new_generation;
 
 /// Returns the contents of `image`, whose pages have `page_bytes`, as a new file without deleted data.
@@ -26,6 +26,7 @@ pub(crate) fn convert(image: Vec<u8>, page_bytes: usize, limits: &SqlLimits) -> 
         let connection = open(limits.page_bytes, Purpose::Import, limits)
             .map_err(|error| errors::failure(&error, &running, limits))?;
         let session = Session::new(&connection, &running, limits);
+        check_virtual_tables(&session)?;
         check_integrity(&session)?;
         check_values(&session, limits)?;
         let mut file = copy(&session, limits.page_bytes)?;
@@ -50,6 +51,17 @@ fn copy(session: &Session<'_>, page_bytes: usize) -> Result<Vec<u8>, Failure> {
     // Without enough memory, SQLite would return zeros for some pages. The file's size is already bounded.
     let _unlimited = Allowance::begin(usize::MAX);
     target.serialize(MAIN_DB).map(|file| file.to_vec()).map_err(|error| session.failure(&error))
+}
+
+/// Refuses a virtual table that no statement could have created here, before anything opens it.
+fn check_virtual_tables(session: &Session<'_>) -> Result<(), Failure> {
+    let sql = "SELECT coalesce(max(octet_length(sql)), 0) FROM sqlite_schema WHERE type LIKE 'table' AND coalesce(rootpage, 0) = 0";
+    match session.rows(sql, [], |row| row.get::<_, u32>(0))?.into_iter().max().unwrap_or(0) as usize {
+        actual if actual > VIRTUAL_TABLE_BYTES_MAX => {
+            Err(Failure::too_large(Reason::SqlTooLarge, "CREATE VIRTUAL TABLE", actual, VIRTUAL_TABLE_BYTES_MAX))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Refuses a damaged file. SQLite's check also reports two things that are no damage, and that a program can cause with ordinary
