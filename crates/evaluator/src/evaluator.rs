@@ -4,6 +4,7 @@
 mod guarded;
 mod restores;
 mod scheduled;
+mod yielding;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -16,8 +17,9 @@ use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::CallResponse;
 use cirrus_proto::{Failure, Reason};
-use cirrus_replication::{Evaluated, Evaluator, Stopped, ThreadKind};
+use cirrus_replication::{Evaluated, Evaluator, Preparation, Prepared, Stopped, ThreadKind};
 
+use self::yielding::Attempt;
 use crate::calls::{CallContext, CallRunner};
 use crate::catalog::{self, CATALOG_SHARD, CatalogHandle, library_changes, schedules, schemas};
 use crate::databases::{Owner, Schemas, SqlCommands};
@@ -37,6 +39,9 @@ pub(crate) struct ShardEvaluator {
     rights: Arc<Rights>,
     shares: Arc<Shares>,
     stored: Arc<StoredBytes>,
+    attempt: Attempt,
+    /// Number of commands so far that could have yielded.
+    sql_commands: u64,
 }
 
 impl ShardEvaluator {
@@ -44,7 +49,17 @@ impl ShardEvaluator {
         let catalog = context.catalog.clone();
         let sql = SqlCommands::new(Owner::Shard(shard_id), sql, Schemas::Catalog(catalog.clone()));
         let CallContext { rights, shares, stored, .. } = context.clone();
-        ShardEvaluator { shard_id, calls: CallRunner::new(shard_id, context), sql, catalog, rights, shares, stored }
+        ShardEvaluator {
+            shard_id,
+            calls: CallRunner::new(shard_id, context),
+            sql,
+            catalog,
+            rights,
+            shares,
+            stored,
+            attempt: Attempt::default(),
+            sql_commands: 0,
+        }
     }
 
     /// Returns the handle with which other threads can watch and kill the running call.
@@ -161,23 +176,8 @@ impl ShardEvaluator {
         Ok(evaluated)
     }
 
-    fn run_unguarded(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<Evaluated, Stopped> {
-        match &command.kind {
-            Some(Kind::Call(request)) if request.dry_run => {
-                Ok(evaluated(reply::Kind::Call(self.calls.dry_run(request, transaction, thread, &mut self.sql)?)))
-            }
-            _ => self.admit_and_run(command, transaction, thread),
-        }
-    }
-}
-
-impl Evaluator for ShardEvaluator {
-    fn evaluate(
+    #[inline]
+    fn dispatch(
         &mut self,
         command: &Command,
         transaction: &mut Transaction<'_>,
@@ -204,6 +204,7 @@ impl Evaluator for ShardEvaluator {
         }
         let outcome = match is_upkeep && command.caller.is_none() {
             true => self.run_unguarded(command, transaction, thread),
+            false if yielding::may_yield(command) => self.run_in_slice(command, transaction, thread),
             false => self.run_guarded(command, transaction, thread),
         };
         let was_cut_short =
@@ -212,6 +213,41 @@ impl Evaluator for ShardEvaluator {
             return Err(Stopped::NeedsOwnThread);
         }
         outcome
+    }
+
+    fn run_unguarded(
+        &mut self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Result<Evaluated, Stopped> {
+        match &command.kind {
+            Some(Kind::Call(request)) if request.dry_run => {
+                Ok(evaluated(reply::Kind::Call(self.calls.dry_run(request, transaction, thread, &mut self.sql)?)))
+            }
+            _ => self.admit_and_run(command, transaction, thread),
+        }
+    }
+}
+
+impl Evaluator for ShardEvaluator {
+    fn evaluate(
+        &mut self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Result<Evaluated, Stopped> {
+        let evaluated = self.dispatch(command, transaction, thread);
+        self.attempt = Attempt::default();
+        evaluated
+    }
+
+    fn preparation(&mut self, command: Arc<Command>) -> Preparation {
+        self.prepare(command)
+    }
+
+    fn resume(&mut self, prepared: Prepared, may_yield: bool) {
+        self.attempt = Attempt::after(prepared, may_yield);
     }
 
     fn sealed_for<'a>(&self, command: &'a Command, effect: &'a pb::Effect) -> Option<Cow<'a, [u8]>> {

@@ -48,7 +48,7 @@ pub use health::disk_space::ReadDiskUsage;
 pub use node::{Incarnation, Node};
 pub use replication::{MakeEvaluator, Replication, ReplicationConfig, WantedReplica};
 pub use shard::evaluation::is_final;
-pub use shard::evaluator::{Evaluated, Evaluator, Stopped, ThreadKind};
+pub use shard::evaluator::{Evaluated, Evaluator, Preparation, Prepared, Stopped, ThreadKind};
 pub use shard::load::Load;
 pub use shard::mailbox::{CommandResult, Executed};
 pub use shard::{LeaderView, Shard, ShardReport, Submitted};

@@ -2,7 +2,6 @@
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cirrus_engine::{Transaction, View};
@@ -14,9 +13,11 @@ use rusqlite::Connection;
 
 use crate::DatabaseId;
 use crate::cache::{Open, OpenDatabases};
-use crate::limits::budget::Budget;
+use crate::limits::budget::{Budget, Stop};
 use crate::limits::memory::Allowance;
 use crate::limits::spent::Spent;
+use crate::prepared::{Basis, Outcome, Preparation, Prepared};
+use crate::request::Request;
 use crate::schema::Schema;
 use crate::sqlite::authorizer::{Authorizer, Mode};
 use crate::sqlite::connection::{self, Purpose, forget_request};
@@ -24,53 +25,13 @@ use crate::sqlite::errors;
 use crate::sqlite::file::{File, Written};
 use crate::sqlite::running::{Committed, Reads, Running, run};
 use crate::sqlite::session::Session;
-use crate::statement::{Parameters, ResultSet, Statement, TakeParts};
+use crate::statement::{ResultSet, TakeParts};
 use crate::statistics::Statistics;
 use crate::storage::keys::{entry_key, page_prefix};
-use crate::storage::stored::{Stored, live_entry, not_found, store};
+use crate::storage::stored::{Stored, live_entry, new_generation, not_found, store};
 
 /// Maximum length of the error message that is stored with a database after a failed upgrade, in characters.
 const FAILURE_MESSAGE_CHARACTERS: usize = 300;
-
-/// A request: statements for one database.
-#[derive(Clone, Copy, Debug)]
-pub struct Request<'a> {
-    /// The database.
-    pub database: &'a DatabaseId,
-    /// The statements. They run in order, as one transaction.
-    pub statements: &'a [Statement],
-    /// The schema to which the database is upgraded before the statements run.
-    pub schema: Option<&'a Schema>,
-    /// Whether to return declared types as they are spelled in CREATE TABLE. SQLite returns the types `int`, `integer`, `text`, `blob`,
-    /// `real` and `any` in capitals, but SPHiveDB's clients expect the original spelling.
-    pub types_as_written: bool,
-    /// Maximum CPU time for the statements, if it is below the general limit. If a procedure makes the request, this is the remaining time
-    /// of the procedure's call.
-    pub cpu: Option<Duration>,
-    /// Resources already used by the larger request that contains this one; they count towards the limits.
-    pub spent: Spent,
-    /// Whether to refuse a statement that returns two columns with the same name, for callers that find columns by name.
-    pub distinct_columns: bool,
-    /// If another thread sets this, the request ends.
-    pub killed: &'a AtomicBool,
-}
-
-impl<'a> Request<'a> {
-    /// Creates a request with the default time limit. It cannot be killed.
-    pub fn new(database: &'a DatabaseId, statements: &'a [Statement]) -> Request<'a> {
-        static NOBODY: AtomicBool = AtomicBool::new(false);
-        Request {
-            database,
-            statements,
-            schema: None,
-            types_as_written: false,
-            cpu: None,
-            spent: Spent::default(),
-            distinct_columns: false,
-            killed: &NOBODY,
-        }
-    }
-}
 
 /// The outcome of [`Databases::execute`].
 #[derive(Clone, Debug, PartialEq)]
@@ -90,6 +51,10 @@ pub struct Databases {
     spent: Spent,
     /// The statistics, except for those about open databases, which [`Databases::statistics`] adds.
     counted: Statistics,
+    /// The elapsed time that the next requests have left, together, before they yield.
+    slice: Option<Duration>,
+    has_yielded: bool,
+    preparation: Preparation,
 }
 
 /// Checks at compile time that the databases can move between threads, since they move together with their executor.
@@ -114,6 +79,8 @@ struct Evaluated {
     /// The connection, unless it is unfit for the next request.
     open: Option<Open>,
     upgraded: bool,
+    /// The database's next generation, if it is already chosen.
+    generation: Option<u64>,
 }
 
 impl Databases {
@@ -126,7 +93,39 @@ impl Databases {
             return Err(Failure::invalid_field("page_bytes", problem));
         }
         let open = OpenDatabases::new(limits.open_databases, limits.open_bytes);
-        Ok(Databases { limits, open, spent: Spent::default(), counted: Statistics::default() })
+        Ok(Databases {
+            limits,
+            open,
+            spent: Spent::default(),
+            counted: Statistics::default(),
+            slice: None,
+            has_yielded: false,
+            preparation: Preparation::None,
+        })
+    }
+
+    /// Begins a command. Its requests fail once they have taken `slice` together. They use the `prepared` outcomes that still hold.
+    pub fn begin_command(&mut self, slice: Option<Duration>, prepared: Option<Prepared>) {
+        (self.slice, self.has_yielded) = (slice, false);
+        self.preparation = prepared.map_or(Preparation::None, Preparation::Replaying);
+    }
+
+    /// Whether a request of the command has failed only because its slice ended.
+    pub fn has_yielded(&self) -> bool {
+        self.has_yielded
+    }
+
+    /// Begins to record the outcomes of requests, until [`Databases::take_prepared`].
+    pub fn begin_preparing(&mut self) {
+        self.preparation = Preparation::Recording(Prepared::default());
+    }
+
+    /// Returns the recorded outcomes.
+    pub fn take_prepared(&mut self) -> Prepared {
+        match std::mem::take(&mut self.preparation) {
+            Preparation::Recording(prepared) => prepared,
+            Preparation::None | Preparation::Replaying(_) => Prepared::default(),
+        }
     }
 
     /// Returns the limits.
@@ -162,11 +161,12 @@ impl Databases {
     /// `SCHEMA_UPGRADE_FAILED`. After `SCHEMA_UPGRADE_FAILED`, call [`Databases::record_upgrade_failure`].
     pub fn execute(&mut self, transaction: &mut Transaction<'_>, request: Request<'_>) -> Result<Executed, Failure> {
         self.spent = Spent::default();
-        self.check(&request)?;
+        request.check(&self.limits)?;
         let id = request.database;
         let before = live_entry(transaction, id)?;
         let evaluated = self.evaluate(transaction, before.as_ref(), request, Access::Execute, transaction.now_ms())?;
-        let (generation, stored) = store(transaction, id, before.as_ref(), evaluated.entry, &evaluated.written)?;
+        let (generation, stored) =
+            store(transaction, id, before.as_ref(), evaluated.entry, (&evaluated.written, evaluated.generation))?;
         self.count(stored, evaluated.upgraded);
         if let Some(open) = evaluated.open {
             self.open.put(id, Open { generation, ..open });
@@ -203,7 +203,7 @@ impl Databases {
         request: Request<'_>,
     ) -> Result<Vec<ResultSet>, Failure> {
         self.spent = Spent::default();
-        self.check(&request)?;
+        request.check(&self.limits)?;
         let before = live_entry(transaction, request.database)?;
         self.read(transaction, before.as_ref(), transaction.now_ms(), request, None)
     }
@@ -216,7 +216,7 @@ impl Databases {
         parts: Option<&mut TakeParts<'_>>,
     ) -> Result<Vec<ResultSet>, Failure> {
         self.spent = Spent::default();
-        self.check(&request)?;
+        request.check(&self.limits)?;
         let before = live_entry(reads, request.database)?;
         if before.is_none() && request.schema.is_none() {
             return Err(not_found(request.database));
@@ -255,7 +255,8 @@ impl Databases {
         }
         let request = Request { schema: Some(schema), ..Request::new(id, &[]) };
         let evaluated = self.evaluate(transaction, Some(&before), request, Access::Execute, transaction.now_ms())?;
-        let (generation, stored) = store(transaction, id, Some(&before), evaluated.entry, &evaluated.written)?;
+        let (generation, stored) =
+            store(transaction, id, Some(&before), evaluated.entry, (&evaluated.written, evaluated.generation))?;
         self.count(stored, evaluated.upgraded);
         if let Some(open) = evaluated.open {
             self.open.put(id, Open { generation, ..open });
@@ -298,18 +299,57 @@ impl Databases {
         access: Access<'_, '_>,
         now_ms: u64,
     ) -> Result<Evaluated, Failure> {
-        let id = request.database;
         let mut entry = before.cloned().unwrap_or_else(|| new_entry(&self.limits));
+        let schema = request.schema.filter(|schema| schema.version() > entry.schema_version);
+        let basis = || Basis::new(request.database, before, schema.map(Schema::version));
+        let prepared = match &mut self.preparation {
+            Preparation::Replaying(prepared) => prepared.0.pop_front().filter(|outcome| outcome.basis == basis()),
+            Preparation::None | Preparation::Recording(_) => None,
+        };
+        let (mut generation, mut open) = (None, None);
+        let result = if let Some(outcome) = prepared {
+            (self.spent, generation) = (outcome.spent, Some(outcome.generation));
+            outcome.result
+        } else {
+            self.run(reads, &entry, Request { schema, ..request }, access, now_ms).map(|(results, written, kept)| {
+                open = kept;
+                (results, written)
+            })
+        };
+        if let Preparation::Recording(prepared) = &mut self.preparation {
+            let generation = *generation.insert(new_generation());
+            prepared.0.push_back(Outcome { basis: basis(), result: result.clone(), spent: self.spent, generation });
+        }
+        let (results, written) = result.inspect_err(|failure| {
+            self.counted.failed_upgrades += u64::from(failure.reason == Reason::SchemaUpgradeFailed);
+        })?;
+        if let Some(schema) = schema {
+            entry.schema_version = schema.version();
+            entry.migration = entry.migration.max(schema.last_migration());
+            entry.schema_failure = None;
+        }
+        Ok(Evaluated { results, entry, written, open, upgraded: schema.is_some(), generation })
+    }
+
+    /// Runs a request in SQLite. It has a schema only if the database needs an upgrade.
+    fn run(
+        &mut self,
+        reads: &dyn Reads,
+        entry: &StoredDatabase,
+        request: Request<'_>,
+        access: Access<'_, '_>,
+        now_ms: u64,
+    ) -> Result<(Vec<ResultSet>, Written, Option<Open>), Failure> {
+        let (id, schema) = (request.database, request.schema);
         let limit = Duration::from_millis(self.limits.cpu_ms).saturating_sub(request.spent.cpu);
         let running = Running {
             reads,
             file: File::pages(page_prefix(id, entry.page_set), entry.page_bytes as usize, entry.page_count).into(),
-            budget: Budget::new(request.cpu.map_or(limit, |cpu| cpu.min(limit)), request.killed),
+            budget: Budget::new(request.cpu.map_or(limit, |cpu| cpu.min(limit)), request.killed).with_slice(self.slice),
             authorizer: Authorizer::new(),
             now_ms,
             spent: Cell::default(),
         };
-        let schema = request.schema.filter(|schema| schema.version() > entry.schema_version);
         let (kept, held_before) = match self.open.take(id, entry.generation) {
             Some(Open { connection, held_bytes, .. }) => (Some(connection), held_bytes),
             None => (None, 0),
@@ -322,7 +362,7 @@ impl Databases {
         // A lot of code processes input from clients and imported files, which may be hostile. A panic there must only fail the request,
         // not stop the shard.
         let outcome = catch_unwind(AssertUnwindSafe(|| {
-            run(&running, || run_statements(kept, &running, request, access, schema, &entry, &self.limits))
+            run(&running, || run_statements(kept, &running, request, access, schema, entry, &self.limits))
         }));
         let (results, connection) = outcome.unwrap_or_else(|_| {
             tracing::error!(dbname = id.dbname, "a SQL request panicked");
@@ -331,6 +371,11 @@ impl Databases {
         self.spent = running.spent.get();
         let held_bytes = held_before + allowance.held();
         let open = connection.map(|connection| Open { connection, generation: entry.generation, held_bytes });
+        self.slice = self.slice.map(|slice| slice.saturating_sub(self.spent.cpu + self.spent.upgrade));
+        if running.budget.stopped() == Some(Stop::Yielded) {
+            self.has_yielded = true;
+            return Err(errors::yielded());
+        }
         let results = match results {
             Ok(results) => results,
             // SQLite has rolled back the request in memory, so the connection has its previous state.
@@ -338,36 +383,13 @@ impl Databases {
                 if let Some(open) = open {
                     self.open.put(id, open);
                 }
-                self.counted.failed_upgrades += u64::from(failure.reason == Reason::SchemaUpgradeFailed);
                 return Err(failure);
             }
         };
-        if let Some(schema) = schema {
-            entry.schema_version = schema.version();
-            entry.migration = entry.migration.max(schema.last_migration());
-            entry.schema_failure = None;
-        }
         let File::Pages(pages) = running.file.into_inner() else {
             return Err(Failure::internal("a request's file became an image"));
         };
-        Ok(Evaluated { results, entry, written: pages.into_written(), open, upgraded: schema.is_some() })
-    }
-
-    fn check(&self, request: &Request<'_>) -> Result<(), Failure> {
-        request.database.check(&self.limits)?;
-        let (count, limit) = (request.statements.len(), self.limits.statements);
-        if count == 0 {
-            return Err(Failure::invalid_field("statements", "a request needs at least one"));
-        }
-        if count > limit {
-            let failure =
-                Failure::new(Reason::TooManyOperations, format!("{count} statements, above the limit of {limit}"));
-            return Err(failure.with("field", "statements").with("actual", count).with("limit", limit));
-        }
-        for (index, statement) in request.statements.iter().enumerate() {
-            check_statement(index, statement, &self.limits)?;
-        }
-        Ok(())
+        Ok((results, pages.into_written(), open))
     }
 }
 
@@ -421,20 +443,4 @@ fn run_statements(
 /// Returns the entry for a database that does not exist yet.
 pub(crate) fn new_entry(limits: &SqlLimits) -> StoredDatabase {
     StoredDatabase { page_bytes: limits.page_bytes as u32, ..StoredDatabase::default() }
-}
-
-fn check_statement(index: usize, statement: &Statement, limits: &SqlLimits) -> Result<(), Failure> {
-    let (actual, limit) = (statement.sql.len(), limits.sql_bytes);
-    if actual > limit {
-        return Err(Failure::too_large(Reason::SqlTooLarge, &format!("statements[{index}].sql"), actual, limit));
-    }
-    let given = match &statement.parameters {
-        Parameters::Positional(cells) => cells.len(),
-        Parameters::Named(cells) => cells.len(),
-    };
-    if statement.script && given > 0 {
-        let field = format!("statements[{index}].parameters");
-        return Err(Failure::invalid_field(&field, "several statements in one text take none"));
-    }
-    Ok(())
 }

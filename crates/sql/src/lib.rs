@@ -42,7 +42,9 @@ mod functions;
 pub mod json_rpc;
 mod limits;
 mod listing;
+mod prepared;
 mod removal;
+mod request;
 mod schema;
 mod sphivedb_config;
 mod sqlite;
@@ -55,10 +57,12 @@ pub use cirrus_engine::tables::DatabaseId;
 pub use cirrus_engine::tables::database_keys::{
     database_of_entry, database_of_page, page_key, page_prefix, prefixes_of, slot_of_key,
 };
-pub use databases::{Databases, Executed, Request};
+pub use databases::{Databases, Executed};
 pub use limits::spent::Spent;
 pub use listing::{DatabaseInfo, Description, ListFilter, ListPage, SchemaObject, UpgradeFailure, list};
+pub use prepared::Prepared;
 pub use removal::Removal;
+pub use request::Request;
 pub use schema::{Migration, Schema};
 pub use sphivedb_config::SphivedbConfig;
 pub use sqlite::setup::initialize;

@@ -22,7 +22,7 @@ use crate::state::view::WithErased;
 use crate::{View, ViewError, Visit, effect};
 
 /// The newest in-flight change to each key. Commands read the state through [`Overlay::over`], which includes these changes.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Overlay {
     newest: PerTable<BTreeMap<Bytes, Newest>>,
     /// The proposals in flight, oldest first, each with the keys that it changes.
@@ -30,14 +30,14 @@ pub struct Overlay {
     bytes: usize,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Newest {
     proposal: u64,
     /// The key's new value; `None` if the key is deleted.
     value: Option<Bytes>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct InFlight {
     proposal: u64,
     keys: Vec<(Table, Bytes)>,

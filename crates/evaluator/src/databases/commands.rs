@@ -36,13 +36,19 @@ pub(crate) struct SqlCommands {
     failed_upgrade: Option<DatabaseId>,
     /// Resources that the last [`run`](Self::run) used.
     spent: Spent,
-    meters: SqlMeters,
+    /// `None` while a command is only prepared, since it is counted when it is evaluated.
+    meters: Option<SqlMeters>,
 }
 
 impl SqlCommands {
     pub(crate) fn new(owner: Owner, limits: SqlLimits, schemas: Schemas) -> Self {
-        let meters = SqlMeters::new(owner);
+        let meters = Some(SqlMeters::new(owner));
         SqlCommands { limits, schemas, databases: None, failed_upgrade: None, spent: Spent::default(), meters }
+    }
+
+    /// Creates the databases on which one slow command is prepared.
+    pub(crate) fn for_preparation(limits: SqlLimits, schemas: Schemas) -> Self {
+        SqlCommands { limits, schemas, databases: None, failed_upgrade: None, spent: Spent::default(), meters: None }
     }
 
     /// Evaluates a request and records its cost in the metrics.
@@ -56,9 +62,15 @@ impl SqlCommands {
         let (began, written_before) = (Instant::now(), transaction.write_set_bytes());
         let outcome = evaluate(self, transaction);
         let write_bytes = transaction.write_set_bytes().saturating_sub(written_before);
-        self.meters.record(kind, began.elapsed(), &outcome, write_bytes, sizes);
+        let Some(meters) = &mut self.meters else { return outcome };
+        if !self.databases.as_ref().is_some_and(Databases::has_yielded) {
+            // If the request was prepared, its statements ran before it began here.
+            let ran =
+                if matches!(kind, RequestKind::Execute | RequestKind::Batch) { self.spent.cpu } else { Duration::ZERO };
+            meters.record(kind, began.elapsed().max(ran), &outcome, write_bytes, sizes);
+        }
         if let Some(databases) = &self.databases {
-            self.meters.follow(databases);
+            meters.follow(databases);
         }
         outcome
     }

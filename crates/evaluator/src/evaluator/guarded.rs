@@ -31,7 +31,9 @@ impl ShardEvaluator {
         let (claim, before) = (Claim::of_command(command), transaction.savepoint());
         let mut evaluated = if is_measured(command, thread) {
             let shares = self.shares.clone();
-            shares.check_debt(claim)?;
+            if !self.attempt.is_paid {
+                shares.check_debt(claim)?;
+            }
             shares.measure(claim, || self.run_unguarded(command, transaction, thread))?
         } else {
             let outcome = self.run_unguarded(command, transaction, thread);

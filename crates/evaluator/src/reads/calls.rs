@@ -69,7 +69,9 @@ impl ReadCalls {
             let answer = match shares.measure(claim, || runner.read(&request, &mut transaction, sql)) {
                 Ok(response) => Ok(response),
                 Err(Stopped::Failed(failure)) => Err(failure),
-                Err(Stopped::NeedsOwnThread) => Err(Failure::internal("a read-only call gave up its own thread")),
+                Err(Stopped::NeedsOwnThread | Stopped::Yielded) => {
+                    Err(Failure::internal("a read-only call gave up its own thread"))
+                }
             };
             // A call that was killed must not run again.
             let is_final = answer.as_ref().is_err_and(|failure| is_final(failure.reason));

@@ -311,6 +311,7 @@ fn describe_metrics() {
     metrics::describe_histogram!("cirrus_commit_seconds", "From a proposal until the leader has applied it");
     metrics::describe_histogram!("cirrus_evaluate_seconds", "Time for evaluating the commands of a proposal");
     metrics::describe_histogram!("cirrus_read_index_reads", "Reads that one round of messages confirmed");
+    metrics::describe_counter!("cirrus_commands_yielded_total", "Slow commands that let others pass");
     metrics::describe_counter!("cirrus_evaluator_panics_total", "Commands that caused a panic");
     metrics::describe_counter!("cirrus_group_failures_total", "Raft groups that failed and were restarted");
     metrics::describe_counter!("cirrus_proposals_applied_total", "Proposals that took effect");

@@ -11,7 +11,6 @@
 //! and the next batch gets a new one. If the evaluator cannot be created or the thread cannot be started, the executor ends, and its group
 //! is restarted ([decision 28](../../../../docs/decisions/0028-a-panic-costs-its-command.md)).
 
-use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::mpsc;
@@ -30,9 +29,10 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::health::clock::ShardClock;
-use crate::shard::evaluator::{Evaluator, Stopped, ThreadKind};
+use crate::shard::evaluator::{Evaluator, Preparation, Prepared, Stopped, ThreadKind};
 use crate::shard::mailbox::{CommandResult, Envelope, QueueDepth};
-use crate::state_view::{MemoryView, StateView};
+use crate::shard::queue::Queue;
+use crate::state_view::{MemoryView, SnapshotView, StateView};
 
 /// Maximum number of commands in one proposal.
 const BATCH_COMMANDS_MAX: usize = 512;
@@ -42,6 +42,11 @@ const BATCH_BYTES_TARGET: usize = 1024 * 1024;
 const SHARED_TIME_TARGET: Duration = Duration::from_millis(2);
 /// A batch on the shard's own thread takes no further command once its evaluation has taken this long.
 pub(crate) const OWN_TIME_TARGET: Duration = Duration::from_millis(10);
+
+/// After a command that has taken this long, the commands that arrived in the meantime go before its user's next ones.
+const SLOW_COMMAND: Duration = Duration::from_millis(20);
+/// A command whose preparation was outdated this often holds its shard up instead, so that it does not starve.
+const YIELDS_MAX: u8 = 3;
 
 /// The executor's state for a term in which this replica leads.
 pub(crate) struct Leadership {
@@ -95,7 +100,7 @@ pub(crate) struct PendingReply {
 /// The part of the executor's data that evaluating a batch requires. It moves to the evaluating thread and back.
 pub(crate) struct BatchInput {
     pub(crate) leading: Leadership,
-    pub(crate) waiting: VecDeque<Envelope>,
+    pub(crate) waiting: Queue,
 }
 
 /// Creates a shard's evaluator.
@@ -105,12 +110,14 @@ pub(crate) type EvaluatorFactory = Arc<dyn Fn() -> Box<dyn Evaluator> + Send + S
 pub(crate) struct EvaluationError {
     pub(crate) failure: Failure,
     /// The commands that are still waiting. Empty if they were lost as well.
-    pub(crate) waiting: VecDeque<Envelope>,
+    pub(crate) waiting: Queue,
 }
 
 /// Evaluates a shard's batches, one at a time.
 pub(crate) struct Evaluation {
     shard_id: u32,
+    state: Arc<ShardState>,
+    limits: CurrentLimits,
     /// `None` while the shard's thread uses it, and also after an error has destroyed it ([`EvaluationError`]).
     batcher: Option<Box<Batcher>>,
     /// The shard's own thread. It is started for the first batch that may run long, and ends when this sender is dropped.
@@ -147,8 +154,38 @@ impl Evaluation {
         limits: CurrentLimits,
         depth: QueueDepth,
     ) -> Self {
-        let batcher = Batcher { shard_id, make, evaluator: None, state, clock, limits, depth, has_deferred: false };
-        Evaluation { shard_id, batcher: Some(Box::new(batcher)), own_thread: None }
+        let batcher = Batcher {
+            shard_id,
+            make,
+            evaluator: None,
+            state: state.clone(),
+            clock,
+            limits: limits.clone(),
+            depth,
+            has_deferred: false,
+        };
+        Evaluation { shard_id, state, limits, batcher: Some(Box::new(batcher)), own_thread: None }
+    }
+
+    /// Runs a slow command's preparation on another thread. It sees a snapshot of the state, and the effects that are in flight now. If the
+    /// preparation fails, the command is evaluated without it, and then shows the problem to its client.
+    pub(crate) fn prepare(
+        &self,
+        leading: &Leadership,
+        preparation: Preparation,
+        done: impl FnOnce(Option<Prepared>) + Send + 'static,
+    ) {
+        let (state, limits, overlay, head) =
+            (self.state.clone(), self.limits.get(), leading.overlay.clone(), leading.head);
+        let shard = self.shard_id;
+        let prepare = move || {
+            let pinned = state.pin();
+            let view = SnapshotView(pinned.snapshot().map_err(|error| error.to_string())?, state.cipher());
+            catch_panic(|| preparation(&mut Transaction::new(&overlay.over(&view), head, &limits)))
+        };
+        threads::spawn_blocking(move || {
+            done(prepare().inspect_err(|error| tracing::error!(shard, error, "preparing a slow command failed")).ok());
+        });
     }
 
     /// Evaluates waiting commands for the next proposal, in order. Adds their effects to the overlay, where later commands see them.
@@ -158,7 +195,7 @@ impl Evaluation {
     pub(crate) async fn next_batch(&mut self, mut input: BatchInput) -> Result<(BatchInput, Batch), EvaluationError> {
         let panicked = |shard_id| EvaluationError {
             failure: Failure::internal(format!("the thread that evaluates for shard {shard_id} panicked")),
-            waiting: VecDeque::new(),
+            waiting: Queue::default(),
         };
         let Some(mut batcher) = self.batcher.take() else { return Err(panicked(self.shard_id)) };
         match batcher.needs_thread(&input.waiting) {
@@ -214,11 +251,11 @@ fn catch_panic<T>(what: impl FnOnce() -> T) -> Result<T, String> {
 
 impl Batcher {
     /// Whether any of the next batch's commands needs the shard's thread. Creates the evaluator if there is none.
-    fn needs_thread(&mut self, waiting: &VecDeque<Envelope>) -> Result<bool, Failure> {
+    fn needs_thread(&mut self, waiting: &Queue) -> Result<bool, Failure> {
         let answer = catch_panic(|| {
             let evaluator = self.evaluator.get_or_insert_with(|| (self.make)());
             std::mem::take(&mut self.has_deferred)
-                || waiting.iter().take(BATCH_COMMANDS_MAX).any(|envelope| evaluator.may_run_long(&envelope.command))
+                || waiting.ready().take(BATCH_COMMANDS_MAX).any(|envelope| evaluator.may_run_long(&envelope.command))
         });
         answer.map_err(|panic| {
             Failure::internal(format!("the evaluator of shard {} does not start: {panic}", self.shard_id))
@@ -250,7 +287,7 @@ impl Batcher {
             if started.elapsed() > target {
                 break;
             }
-            let Some(envelope) = waiting.pop_front() else { break };
+            let Some(mut envelope) = waiting.pop() else { break };
             self.depth.release(1);
             if !envelope.claim() {
                 // The client gave up while the command waited, and has already received an error.
@@ -265,7 +302,14 @@ impl Batcher {
                 envelope.answer(Err(Failure::new(Reason::DeadlineExceeded, text)));
                 continue;
             }
-            let evaluated = match catch_panic(|| self.add_to_batch(leading, &envelope, &mut batch, thread)) {
+            let began = (thread == ThreadKind::Own).then(Instant::now);
+            let evaluated = catch_panic(|| self.add_to_batch(leading, &mut envelope, &mut batch, thread));
+            if began.is_some_and(|began| began.elapsed() > SLOW_COMMAND)
+                && !matches!(evaluated, Ok(Err(Stopped::Yielded | Stopped::NeedsOwnThread)))
+            {
+                waiting.let_others_pass(envelope.command.clone());
+            }
+            let evaluated = match evaluated {
                 Ok(evaluated) => evaluated,
                 Err(panic) => {
                     self.discard_evaluator(&panic);
@@ -280,10 +324,23 @@ impl Batcher {
                     envelope.unclaim();
                     self.has_deferred = true;
                     self.depth.requeue();
-                    waiting.push_front(envelope);
+                    waiting.put_back(envelope);
                     break;
                 }
                 Err(Stopped::NeedsOwnThread) => Err(Failure::internal("a command gave up its own thread")),
+                Err(Stopped::Yielded) => match &mut self.evaluator {
+                    Some(evaluator) => {
+                        metrics::counter!("cirrus_commands_yielded_total", "shard" => self.shard_id.to_string())
+                            .increment(1);
+                        envelope.unclaim();
+                        envelope.yields += 1;
+                        self.depth.requeue();
+                        let preparation = evaluator.preparation(envelope.command.clone());
+                        waiting.set_aside(envelope, preparation);
+                        continue;
+                    }
+                    None => Err(Failure::internal("a command yielded without an evaluator")),
+                },
                 Err(Stopped::Failed(failure)) if is_final(failure.reason) => {
                     envelope.answer(Err(failure));
                     continue;
@@ -310,7 +367,7 @@ impl Batcher {
     fn add_to_batch(
         &mut self,
         leading: &mut Leadership,
-        envelope: &Envelope,
+        envelope: &mut Envelope,
         batch: &mut Batch,
         thread: ThreadKind,
     ) -> Result<Reply, Stopped> {
@@ -325,7 +382,12 @@ impl Batcher {
             return Err(Failure::internal("a batch began without an evaluator").into());
         };
         let checked = split::check_slots(&envelope.command, &mut transaction).map_err(Stopped::from);
-        let evaluated = checked.and_then(|()| evaluator.evaluate(&envelope.command, &mut transaction, thread));
+        let evaluated = checked.and_then(|()| {
+            if let Some(prepared) = envelope.prepared.take() {
+                evaluator.resume(prepared, envelope.yields < YIELDS_MAX);
+            }
+            evaluator.evaluate(&envelope.command, &mut transaction, thread)
+        });
         if memory.needs_disk() || leading.has_old_keys(&self.state) {
             return Err(Stopped::NeedsOwnThread);
         }

@@ -1,6 +1,8 @@
 //! The interface through which an executor runs commands.
 
+use std::any::Any;
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use cirrus_engine::Transaction;
 use cirrus_proto::Failure;
@@ -20,11 +22,26 @@ pub trait Evaluator: Send + 'static {
     /// Whether the command may keep the processor busy for a long time, as users' code can, and therefore needs the shard's own thread.
     fn may_run_long(&self, command: &Command) -> bool;
 
+    /// Returns the work that prepares a command which has [yielded](Stopped::Yielded).
+    fn preparation(&mut self, _command: Arc<Command>) -> Preparation {
+        Box::new(|_| Box::new(()))
+    }
+
+    /// Announces that the next command is one that has yielded, and passes the result of its preparation. Unless `may_yield` is set, it
+    /// must not yield again.
+    fn resume(&mut self, _prepared: Prepared, _may_yield: bool) {}
+
     /// Returns the user with whose key one of a command's effects is sealed, if the cluster encrypts. `None`: it holds no user's data.
     fn sealed_for<'a>(&self, _command: &'a Command, _effect: &'a Effect) -> Option<Cow<'a, [u8]>> {
         None
     }
 }
+
+/// The slow part of a command. It runs on another thread while the shard goes on, and its transaction is dropped afterwards.
+pub type Preparation = Box<dyn FnOnce(&mut Transaction<'_>) -> Prepared + Send>;
+
+/// The result of a [`Preparation`]. The evaluator must check whether it still holds.
+pub type Prepared = Box<dyn Any + Send>;
 
 /// The thread on which a command is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +61,8 @@ pub enum Stopped {
     /// The command would block a [`ThreadKind::Shared`] thread, because it runs long or must wait: evaluate it again on the shard's own
     /// thread.
     NeedsOwnThread,
+    /// The command is slow: run its [`Evaluator::preparation`] in the background, and then evaluate it again.
+    Yielded,
 }
 
 impl From<Failure> for Stopped {

@@ -19,7 +19,6 @@
 //! sequence (see `state_machine`). The executor waits until all proposals in flight have ended, and then starts again from the applied
 //! state.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -40,7 +39,8 @@ use crate::raft::state_machine::read_fence;
 use crate::raft::types::{ApplyOutcome, Completion, ProposalBytes, WriteResult};
 use crate::shard::evaluation::{Batch, BatchInput, Evaluation, EvaluationError, Leadership, PendingReply};
 use crate::shard::load::Load;
-use crate::shard::mailbox::{Envelope, Executed, Inbox, Mailbox, Message, Settlement};
+use crate::shard::mailbox::{Executed, Inbox, Mailbox, Message, Settlement};
+use crate::shard::queue::{Queue, Task};
 use crate::shard::sleep::Sleep;
 use crate::state_view::StateView;
 
@@ -83,7 +83,7 @@ impl ExecutorMetrics {
 impl Executor {
     /// Runs until it is stopped, or until evaluation cannot continue ([`EvaluationError`]). Then the group must be restarted.
     pub(crate) async fn run(mut self) {
-        let mut waiting: VecDeque<Envelope> = VecDeque::new();
+        let mut waiting = Queue::default();
         let mut leadership: Option<Leadership> = None;
         while let Some(message) = self.inbox.wait().await {
             // Yield once, so that other ready tasks run and sockets are polled: this way, commands that arrive together are also evaluated
@@ -92,7 +92,7 @@ impl Executor {
             let mut next = Some(message);
             while let Some(message) = next {
                 match message {
-                    Message::Command(envelope) => waiting.push_back(*envelope),
+                    Message::Command(envelope) => waiting.push(*envelope),
                     Message::Lead { term } => leadership = self.begin(term),
                     Message::Follow { term } if leadership.as_ref().is_some_and(|leading| leading.term == term) => {
                         leadership = None;
@@ -104,6 +104,8 @@ impl Executor {
                             other => other,
                         };
                     }
+                    Message::Prepared { id, prepared } => waiting.prepared(id, prepared),
+                    Message::Resume { id } => waiting.resume(id),
                     Message::Stop => {
                         let failure = Failure::new(Reason::ShuttingDown, "the node is stopping");
                         return self.reject_all(&mut waiting, &failure);
@@ -161,9 +163,10 @@ impl Executor {
         if leading.broken && leading.in_flight == 0 { self.begin(leading.term) } else { Some(leading) }
     }
 
-    fn reject_all(&self, waiting: &mut VecDeque<Envelope>, failure: &Failure) {
-        self.inbox.release(waiting.len());
-        for envelope in waiting.drain(..) {
+    fn reject_all(&self, waiting: &mut Queue, failure: &Failure) {
+        let envelopes = waiting.take_all();
+        self.inbox.release(envelopes.len());
+        for envelope in envelopes {
             envelope.answer(Err(failure.clone()));
         }
     }
@@ -174,7 +177,7 @@ impl Executor {
         self.inbox.close();
         while let Some(message) = self.inbox.poll() {
             if let Message::Command(envelope) = message {
-                waiting.push_back(*envelope);
+                waiting.push(*envelope);
             }
         }
         self.reject_all(&mut waiting, &not_leader(self.shard_id));
@@ -184,8 +187,8 @@ impl Executor {
     async fn propose_waiting(
         &mut self,
         mut leading: Leadership,
-        mut waiting: VecDeque<Envelope>,
-    ) -> Result<(Option<Leadership>, VecDeque<Envelope>), EvaluationError> {
+        mut waiting: Queue,
+    ) -> Result<(Option<Leadership>, Queue), EvaluationError> {
         while !leading.broken
             && leading.in_flight < IN_FLIGHT_MAX
             && let Some(first) = waiting.front().map(|first| first.command.clone())
@@ -207,6 +210,17 @@ impl Executor {
             self.load.record(&first, batch.evaluated_in);
             self.sleep.wake().await;
             self.propose(&mut leading, batch).await;
+        }
+        while let Some((id, task)) = waiting.next_task() {
+            let mailbox = self.mailbox.clone();
+            match task {
+                Task::Resume => mailbox.tell(Message::Resume { id }),
+                Task::Prepare(preparation) => {
+                    self.evaluation.prepare(&leading, preparation, move |prepared| {
+                        mailbox.tell(Message::Prepared { id, prepared })
+                    });
+                }
+            }
         }
         Ok((Some(leading), waiting))
     }

@@ -9,6 +9,8 @@ use cirrus_proto::{Failure, Reason};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use crate::shard::evaluator::Prepared;
+
 /// The outcome of a command. It is sent once a quorum has fsynced the effects and this replica has applied them.
 pub type CommandResult = Result<Executed, Failure>;
 
@@ -31,6 +33,11 @@ pub(crate) struct Envelope {
     /// Set by the side that claims the command first. The executor claims a command to evaluate it. The client claims it to give up, which
     /// guarantees that the command will have no effect.
     pub(crate) claimed: Arc<AtomicBool>,
+    /// Whether the command must keep its order with the other ordered commands of its caller, as those of a pipeline must.
+    pub(crate) is_ordered: bool,
+    /// How often the command has yielded, and the result of its last preparation.
+    pub(crate) yields: u8,
+    pub(crate) prepared: Option<Prepared>,
 }
 
 impl Envelope {
@@ -66,6 +73,15 @@ pub(crate) enum Message {
         term: u64,
         sequence: u64,
         outcome: Settlement,
+    },
+    /// The preparation of a slow command has ended; without a result if it failed.
+    Prepared {
+        id: u64,
+        prepared: Option<Prepared>,
+    },
+    /// All commands that arrived during a slow one are in the queue by now.
+    Resume {
+        id: u64,
     },
     Stop,
 }
@@ -190,6 +206,9 @@ mod tests {
             reply_to,
             span: tracing::Span::none(),
             claimed: Arc::default(),
+            is_ordered: false,
+            yields: 0,
+            prepared: None,
         }
     }
 

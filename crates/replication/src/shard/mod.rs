@@ -17,6 +17,7 @@ mod lifecycle;
 pub(crate) mod load;
 pub(crate) mod mailbox;
 mod membership;
+pub(crate) mod queue;
 pub(crate) mod read_index;
 mod reads;
 mod report;
@@ -332,14 +333,27 @@ impl Shard {
     /// NOT_LEADER or NO_LEADER if this replica does not lead, MAILBOX_FULL if too many commands wait, DISK_FULL if there is no space for
     /// more data.
     pub fn submit(&self, command: impl Into<Arc<Command>>, deadline: Instant) -> Result<Submitted, Failure> {
+        self.enqueue(command.into(), deadline, true)
+    }
+
+    fn enqueue(&self, command: Arc<Command>, deadline: Instant, is_ordered: bool) -> Result<Submitted, Failure> {
         if !self.leads() {
             return Err(self.elsewhere());
         }
-        let (command, span) = (command.into(), tracing::Span::current());
+        let span = tracing::Span::current();
         self.check_space(&command)?;
         let (reply_to, reply) = oneshot::channel();
         let claimed = Arc::new(AtomicBool::new(false));
-        let envelope = Envelope { command, deadline, reply_to, span, claimed: claimed.clone() };
+        let envelope = Envelope {
+            command,
+            deadline,
+            reply_to,
+            span,
+            claimed: claimed.clone(),
+            is_ordered,
+            yields: 0,
+            prepared: None,
+        };
         self.mailbox.submit(envelope).map_err(|failure| match failure.reason {
             Reason::ShuttingDown if self.lifecycle.will_be_back() => self.elsewhere(),
             _ => failure,
@@ -353,7 +367,7 @@ impl Shard {
     /// Those of [`Shard::submit`] and of the command; DEADLINE_EXCEEDED if it was never evaluated, OUTCOME_UNKNOWN if it may have been
     /// committed.
     pub async fn execute(&self, command: impl Into<Arc<Command>>, deadline: Instant) -> CommandResult {
-        let result = self.submit(command, deadline)?.outcome().await;
+        let result = self.enqueue(command.into(), deadline, false)?.outcome().await;
         result.map_err(|failure| if failure.reason == Reason::NotLeader { self.elsewhere() } else { failure })
     }
 

@@ -19,7 +19,7 @@ use rusqlite::{Connection, Error, Result, ffi};
 
 pub(crate) use self::pattern::PATTERN_BYTES_MAX;
 use crate::sqlite::errors::interrupted;
-use crate::sqlite::running::must_stop;
+use crate::sqlite::running::{ask, must_stop};
 
 /// A function that takes long for each character asks after this many whether to go on.
 const CHARACTERS_BETWEEN_CHECKS: usize = 4096;
@@ -191,6 +191,9 @@ fn bounded(context: &mut Context<'_>, sql: &str) -> Result<Value> {
     if bytes > QUADRATIC_BYTES_MAX {
         let problem = format!("JSON to patch of {bytes} bytes, above the limit of {QUADRATIC_BYTES_MAX}");
         return Err(Error::UserFunctionError(problem.into()));
+    }
+    if bytes > QUADRATIC_BYTES_MAX / 4 {
+        ask(|running| running.budget.end_slice());
     }
     if must_stop() {
         return Err(interrupted());

@@ -25,6 +25,8 @@ const WALL_FACTOR: u32 = 10;
 pub(crate) enum Stop {
     Time,
     Killed,
+    /// The request's time slice has ended.
+    Yielded,
 }
 
 pub(crate) struct Budget<'a> {
@@ -36,6 +38,8 @@ pub(crate) struct Budget<'a> {
     /// The thread's CPU clock at the start, calculated when the clock is first read; until then `None`.
     cpu_began: Cell<Option<Duration>>,
     stopped: Cell<Option<Stop>>,
+    /// When the request yields, whatever CPU time it has left.
+    yields_at: Option<Instant>,
 }
 
 impl<'a> Budget<'a> {
@@ -49,7 +53,13 @@ impl<'a> Budget<'a> {
             check_at: Cell::new(now + limit / FREE_SHARE),
             cpu_began: Cell::new(None),
             stopped: Cell::new(None),
+            yields_at: None,
         }
+    }
+
+    /// Makes the request yield once this much time has elapsed.
+    pub(crate) fn with_slice(self, slice: Option<Duration>) -> Self {
+        Budget { yields_at: slice.map(|slice| self.began.get() + slice), ..self }
     }
 
     /// Starts the budget again with another limit. A request that was stopped remains stopped.
@@ -79,6 +89,13 @@ impl<'a> Budget<'a> {
         }
     }
 
+    /// Ends the request's time slice, if it has one, before work that takes long and cannot be stopped.
+    pub(crate) fn end_slice(&self) {
+        if self.yields_at.is_some() && self.stopped.get().is_none() {
+            self.stopped.set(Some(Stop::Yielded));
+        }
+    }
+
     /// Returns the reason why the request was stopped, if it was.
     pub(crate) fn stopped(&self) -> Option<Stop> {
         self.stopped.get()
@@ -87,10 +104,13 @@ impl<'a> Budget<'a> {
     /// Whether the request must end. Once this is true, it remains true.
     pub(crate) fn is_exhausted(&self) -> bool {
         if self.stopped.get().is_none() {
+            let now = Instant::now();
             if self.killed.load(Relaxed) {
                 self.stopped.set(Some(Stop::Killed));
-            } else if Instant::now() >= self.check_at.get() && self.check() {
+            } else if now >= self.check_at.get() && self.check() {
                 self.stopped.set(Some(Stop::Time));
+            } else if self.yields_at.is_some_and(|at| now >= at) {
+                self.stopped.set(Some(Stop::Yielded));
             }
         }
         self.stopped.get().is_some()

@@ -39,6 +39,8 @@ pub(crate) struct Allowance {
 impl Allowance {
     /// With `usize::MAX`, no allocation fails, even if the request's time is up.
     pub(crate) fn begin(bytes: usize) -> Allowance {
+        // The same request is then checked at the same places, which simulations need.
+        ALLOCATIONS.set(0);
         let began = NET.get();
         let limit = i64::try_from(bytes).map_or(i64::MAX, |bytes| began.saturating_add(bytes));
         Allowance { began, outer_limit: LIMIT.replace(limit) }

@@ -27,6 +27,7 @@ pub(crate) fn failure(error: &Error, running: &Running<'_>, limits: &SqlLimits) 
                 .with("limit", limit_ms)
         }
         Some(Stop::Killed) => Failure::new(Reason::SqlKilled, "the request was killed"),
+        Some(Stop::Yielded) => yielded(),
         None => match (code, refused) {
             (ffi::SQLITE_TOOBIG, Some(refused)) => Failure::new(Reason::SqlTooLarge, refused),
             (_, Some(refused)) => Failure::new(Reason::SqlNotAllowed, refused),
@@ -59,6 +60,11 @@ pub(crate) fn failure(error: &Error, running: &Running<'_>, limits: &SqlLimits) 
         failure = failure.with("offset", offset);
     }
     failure.with(SQLITE_CODE, code).with("sqlite_extended_code", extended_code).with(SQLITE_MESSAGE, message)
+}
+
+/// Returns the failure of a request whose time slice has ended. Its client never sees it.
+pub(crate) fn yielded() -> Failure {
+    Failure::new(Reason::SqlKilled, "the request has yielded to others")
 }
 
 /// Whether the connection may be unfit for the next request after this failure.

@@ -35,7 +35,7 @@ pub(crate) struct Pages {
 }
 
 /// A database after a request.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Written {
     pub(crate) page_count: u32,
     /// The written pages. They include all pages after the last stored one. Earlier pages may be equal to their stored versions.

@@ -10,7 +10,7 @@ use cirrus_proto::{Failure, Reason, counted};
 use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::{Batch, Connection, Error, Params, Row};
 
-use crate::databases::Request;
+use crate::request::Request;
 use crate::schema::{first_word, type_as_written};
 use crate::sqlite::authorizer::Mode;
 use crate::sqlite::errors;

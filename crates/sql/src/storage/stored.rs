@@ -59,7 +59,7 @@ pub(crate) fn new_generation() -> u64 {
 }
 
 /// Stores a request's result: the pages that differ from the stored ones, and `entry` with updated sizes and times. Writes nothing if
-/// neither has changed. Returns the database's generation, and what was stored.
+/// neither has changed. Returns the database's generation, and what was stored. A new generation is random, unless one is given.
 ///
 /// Fails with `WRITE_SET_TOO_LARGE`, in which case it writes nothing.
 pub(crate) fn store(
@@ -67,7 +67,7 @@ pub(crate) fn store(
     id: &DatabaseId,
     before: Option<&StoredDatabase>,
     mut entry: StoredDatabase,
-    written: &Written,
+    (written, generation): (&Written, Option<u64>),
 ) -> Result<(u64, Stored), Failure> {
     let stored_count = before.map_or(0, |before| before.page_count);
     let prefix = page_prefix(id, entry.page_set);
@@ -99,7 +99,7 @@ pub(crate) fn store(
         return Ok((entry.generation, Stored::default()));
     }
     if pages > 0 || before.is_none() {
-        entry.generation = new_generation();
+        entry.generation = generation.unwrap_or_else(new_generation);
     }
     entry.stored_bytes = entry.stored_bytes.saturating_add_signed(changes.stored_bytes);
     entry.changed_at_ms = transaction.now_ms();

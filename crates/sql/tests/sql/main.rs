@@ -10,6 +10,7 @@ mod json_rpc;
 mod limits;
 mod model;
 mod parts;
+mod prepared;
 mod schemas;
 mod shard;
 mod streams;

@@ -1,0 +1,86 @@
+//! A request to one database, and the limits on its size.
+
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::{Failure, Reason};
+
+use crate::DatabaseId;
+use crate::limits::spent::Spent;
+use crate::schema::Schema;
+use crate::statement::{Parameters, Statement};
+
+/// A request: statements for one database.
+#[derive(Clone, Copy, Debug)]
+pub struct Request<'a> {
+    /// The database.
+    pub database: &'a DatabaseId,
+    /// The statements. They run in order, as one transaction.
+    pub statements: &'a [Statement],
+    /// The schema to which the database is upgraded before the statements run.
+    pub schema: Option<&'a Schema>,
+    /// Whether to return declared types as they are spelled in CREATE TABLE. SQLite returns the types `int`, `integer`, `text`, `blob`,
+    /// `real` and `any` in capitals, but SPHiveDB's clients expect the original spelling.
+    pub types_as_written: bool,
+    /// Maximum CPU time for the statements, if it is below the general limit. If a procedure makes the request, this is the remaining time
+    /// of the procedure's call.
+    pub cpu: Option<Duration>,
+    /// Resources already used by the larger request that contains this one; they count towards the limits.
+    pub spent: Spent,
+    /// Whether to refuse a statement that returns two columns with the same name, for callers that find columns by name.
+    pub distinct_columns: bool,
+    /// If another thread sets this, the request ends.
+    pub killed: &'a AtomicBool,
+}
+
+impl<'a> Request<'a> {
+    /// Creates a request with the default time limit. It cannot be killed.
+    pub fn new(database: &'a DatabaseId, statements: &'a [Statement]) -> Request<'a> {
+        static NOBODY: AtomicBool = AtomicBool::new(false);
+        Request {
+            database,
+            statements,
+            schema: None,
+            types_as_written: false,
+            cpu: None,
+            spent: Spent::default(),
+            distinct_columns: false,
+            killed: &NOBODY,
+        }
+    }
+
+    /// Checks the request against the limits on its size.
+    pub(crate) fn check(&self, limits: &SqlLimits) -> Result<(), Failure> {
+        self.database.check(limits)?;
+        let (count, limit) = (self.statements.len(), limits.statements);
+        if count == 0 {
+            return Err(Failure::invalid_field("statements", "a request needs at least one"));
+        }
+        if count > limit {
+            let failure =
+                Failure::new(Reason::TooManyOperations, format!("{count} statements, above the limit of {limit}"));
+            return Err(failure.with("field", "statements").with("actual", count).with("limit", limit));
+        }
+        for (index, statement) in self.statements.iter().enumerate() {
+            check_statement(index, statement, limits)?;
+        }
+        Ok(())
+    }
+}
+
+fn check_statement(index: usize, statement: &Statement, limits: &SqlLimits) -> Result<(), Failure> {
+    let (actual, limit) = (statement.sql.len(), limits.sql_bytes);
+    if actual > limit {
+        return Err(Failure::too_large(Reason::SqlTooLarge, &format!("statements[{index}].sql"), actual, limit));
+    }
+    let given = match &statement.parameters {
+        Parameters::Positional(cells) => cells.len(),
+        Parameters::Named(cells) => cells.len(),
+    };
+    if statement.script && given > 0 {
+        let field = format!("statements[{index}].parameters");
+        return Err(Failure::invalid_field(&field, "several statements in one text take none"));
+    }
+    Ok(())
+}
