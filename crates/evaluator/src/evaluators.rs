@@ -65,8 +65,12 @@ impl Evaluators {
         let catalog = Arc::new(CatalogHandle::default());
         let procedures = Arc::new(KnownProcedures::default());
         let governor = Arc::new(Governor::new(settings.suspension, procedures.clone()));
-        let log_book = LogBook::new(settings.node_id, settings.logs);
         let rights = Arc::new(Rights::new(rights, catalog.clone()));
+        let key_ring_version = {
+            let rights = rights.clone();
+            move || rights.keys().encrypts().then(|| rights.keys().held().map_or(0, |ring| ring.version()))
+        };
+        let log_book = LogBook::new(settings.node_id, settings.logs, Box::new(key_ring_version));
         let shares = Arc::new(Shares::new(settings.fair_shares, settings.limits.mailbox_commands));
         let (limits, stored) = (settings.limits, Arc::default());
         let context =

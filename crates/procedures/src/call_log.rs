@@ -32,6 +32,11 @@ pub struct LogLine<'a> {
 pub trait LogSink: Send + Sync {
     /// Receives a line. The call that logged it may still fail.
     fn write(&self, line: LogLine<'_>);
+
+    /// Whether lines go only here, and not to the node's own log.
+    fn is_exclusive(&self) -> bool {
+        false
+    }
 }
 
 /// Maximum number of lines that one call may log, whatever their levels.
@@ -89,6 +94,7 @@ impl<'a> CallLog<'a> {
     fn tell(&self, level: LogLevel, text: &str) {
         let CallLog { library, version, function, .. } = *self;
         match level {
+            _ if self.sink.is_some_and(LogSink::is_exclusive) => {}
             LogLevel::Error => tracing::error!(library, function, "{text}"),
             LogLevel::Warn => tracing::warn!(library, function, "{text}"),
             LogLevel::Info => tracing::info!(library, function, "{text}"),

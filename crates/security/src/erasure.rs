@@ -18,7 +18,6 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::{EraseUsersRequest, EraseUsersResponse, SlotRange};
 use cirrus_proto::{Failure, routing};
-use cirrus_sql::DatabaseId;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -73,8 +72,9 @@ impl Erasure {
             return Err(Failure::invalid_field("users", format!("must be 1 to {USERS_MAX}, not {}", users.len())));
         }
         for user in &users {
-            DatabaseId::new(0, user.clone(), "any").check(self.cluster.sql_limits())?;
-            if user.is_empty() || user.starts_with(b"{") && user.ends_with(b"}") {
+            // A key without a hash tag is its own user, however long it is, and even if it has braces, like `{}`.
+            let is_tag = user.starts_with(b"{") && user.ends_with(b"}") && routing::routing_key(user) != &user[..];
+            if user.is_empty() || is_tag {
                 return Err(Failure::invalid_field(
                     "users",
                     format!("\"{}\" cannot be a hash tag: write it without braces", user.escape_ascii()),

@@ -14,7 +14,7 @@ use cirrus_proto::v1::{FollowLogsRequest, LogLevel, LogLine};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::wall_clock;
 use metrics::Counter;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -51,12 +51,18 @@ pub(crate) struct LogBook {
     node_id: u64,
     settings: LogSettings,
     state: Mutex<State>,
+    /// Returns the version of the key ring; `None` if the cluster does not encrypt, and so cannot erase.
+    key_ring_version: KeyRingVersion,
     lines: Counter,
     dropped: Counter,
 }
 
+type KeyRingVersion = Box<dyn Fn() -> Option<u64> + Send + Sync>;
+
 #[derive(Default)]
 struct State {
+    /// The version of the key ring under which the kept lines were written.
+    key_ring_version: Option<u64>,
     /// The kept lines, the latest last.
     kept: VecDeque<Arc<LogLine>>,
     subscribers: Vec<Subscriber>,
@@ -83,14 +89,25 @@ pub(crate) fn describe() {
 }
 
 impl LogBook {
-    pub(crate) fn new(node_id: u64, settings: LogSettings) -> Arc<Self> {
+    pub(crate) fn new(node_id: u64, settings: LogSettings, key_ring_version: KeyRingVersion) -> Arc<Self> {
         Arc::new(LogBook {
             node_id,
             settings,
             state: Mutex::default(),
+            key_ring_version,
             lines: metrics::counter!("cirrus_call_log_lines_total"),
             dropped: metrics::counter!("cirrus_call_log_lines_dropped_total"),
         })
+    }
+
+    /// Locks the state. After an erasure, all kept lines are dropped first, since any of them may have the erased user's data.
+    fn lock(&self) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock();
+        let version = (self.key_ring_version)();
+        if std::mem::replace(&mut state.key_ring_version, version) != version {
+            state.kept.clear();
+        }
+        state
     }
 
     /// Returns the log for a `CallRunner`. Its lines have this shard id until [`RunnerLines::serve`] changes it.
@@ -110,7 +127,7 @@ impl LogBook {
             time_ms: 0,
             text: line.text.to_owned(),
         };
-        let mut state = self.state.lock();
+        let mut state = self.lock();
         // Read the clock while holding the lock, so that the lines are sorted by time.
         line.time_ms = wall_clock().now_ms;
         let line = Arc::new(line);
@@ -139,7 +156,7 @@ impl LogBook {
     /// TOO_MANY_REQUESTS if the maximum number of subscribers is reached.
     pub(crate) fn read(&self, request: &FollowLogsRequest) -> Result<(Vec<LogLine>, Option<Subscription>), Failure> {
         let level = request.level();
-        let mut state = self.state.lock();
+        let mut state = self.lock();
         let subscription = request.follow.then(|| self.add_subscriber(&mut state, request)).transpose()?;
         let wanted = state.kept.iter().rev().filter(|line| wants(&request.library, level, line));
         let mut kept: Vec<LogLine> = wanted.take(last_of(request)).map(|line| LogLine::clone(line)).collect();
@@ -255,6 +272,11 @@ impl LogSink for RunnerLines {
     fn write(&self, line: cirrus_procedures::LogLine<'_>) {
         self.book.write(self.shard_id.load(Ordering::Relaxed), line);
     }
+
+    /// No erasure reaches the node's log, so it must not get what may have to be erased.
+    fn is_exclusive(&self) -> bool {
+        (self.book.key_ring_version)().is_some()
+    }
 }
 
 #[cfg(test)]
@@ -263,7 +285,7 @@ mod tests {
     use super::*;
 
     fn book(settings: LogSettings) -> Arc<LogBook> {
-        LogBook::new(7, settings)
+        LogBook::new(7, settings, Box::new(|| None))
     }
 
     fn write(book: &Arc<LogBook>, library: &str, level: cirrus_procedures::LogLevel, text: &str) {
@@ -377,5 +399,16 @@ mod tests {
             let (last, others) = messages.split_last().unwrap();
             assert!(!last.more_kept && others.iter().all(|message| message.more_kept));
         }
+    }
+
+    #[test]
+    fn no_line_survives_an_erasure() {
+        static VERSION: AtomicU64 = AtomicU64::new(1);
+        let book = LogBook::new(7, LogSettings::default(), Box::new(|| Some(VERSION.load(Ordering::Relaxed))));
+        let kept = || book.read(&request("", LogLevel::Debug, false, None)).unwrap().0.len();
+        write(&book, "mail", cirrus_procedures::LogLevel::Info, "ada@example.org");
+        assert!(kept() == 1 && book.lines(3).is_exclusive());
+        VERSION.store(2, Ordering::Relaxed);
+        assert_eq!(kept(), 0);
     }
 }
