@@ -67,6 +67,7 @@ mod nodes_know_whom_they_reach;
 mod one_user_goes_back_alone;
 mod operators_see_what_is_wrong;
 mod other_sites_pages_reach_no_database;
+mod protocols_are_only_codecs;
 mod python_client_by_reflection;
 mod readers_that_stand_still_hold_nobody_up;
 mod replicas_are_identical;

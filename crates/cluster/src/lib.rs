@@ -41,7 +41,7 @@ mod replicas;
 mod routing;
 mod status;
 mod tasks;
-pub mod trace_context;
+mod trace_context;
 mod verification;
 mod view;
 mod wording;

@@ -11,10 +11,12 @@
 //! ```
 //!
 //! [`Security`] builds these parts. `cluster_keys` and `ring_file` hold the key ring's file and the keys that wrap it.
+//! [`AuditLog`] keeps and streams the node's decisions.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod abandoned_keys;
 mod access;
+mod audit;
 mod certificates;
 mod cluster_keys;
 mod config;
@@ -30,6 +32,8 @@ mod usage;
 mod usage_meter;
 
 pub use access::AccessControl;
+pub use audit::AuditLog;
+pub use audit::files::fuzz_audit_file;
 pub use certificates::Certificates;
 pub use cluster_keys::{ClusterKeys, KeyService};
 pub use config::SecurityConfig;

@@ -28,6 +28,7 @@ mod storage;
 #[cfg(test)]
 mod tests;
 mod traces;
+pub(crate) mod validation;
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
@@ -38,7 +39,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use self::environment::Environment;
-use crate::validation;
 
 pub use self::environment::ENVIRONMENT_PREFIX;
 pub use self::flags::Flags;

@@ -15,19 +15,17 @@ use tonic::transport::server::Connected;
 use tonic_health::server::HealthReporter;
 
 use crate::config::ServerConfig;
-use crate::front::Front;
-use crate::grpc;
-use crate::incoming::Incoming;
-use crate::serve::{ServeError, node_config};
-use crate::stop::Stop;
+use crate::error::ServeError;
+use crate::lifecycle::running::Running;
+use crate::lifecycle::stop::Stop;
+use crate::listener::RequestInfo;
+use crate::serve::node_config;
 
 /// A node in a simulation.
 pub struct SimulatedNode {
     /// The running node.
     pub node: Arc<ClusterNode>,
-    front: Front,
-    stop: Stop,
-    streams_per_connection: u32,
+    running: Running,
 }
 
 impl SimulatedNode {
@@ -42,13 +40,11 @@ impl SimulatedNode {
     ) -> Result<SimulatedNode, ServeError> {
         let (address, http_address) = (config.listen.clone(), config.http_listen.clone());
         let mut node_config =
-            node_config(config, machine, crate::security::setup::without_tls(config), address, http_address);
+            node_config(config, machine, crate::lifecycle::certificate::without_tls(config), address, http_address);
         adjust(&mut node_config);
         let node = ClusterNode::start(node_config).await?;
-        let incoming = Incoming::new(config.limits.request_bytes);
-        let stop = Stop::new();
-        let front = Front::new(&node, config, incoming, &stop, HealthReporter::new())?;
-        Ok(SimulatedNode { node, front, stop, streams_per_connection: config.limits.streams_per_connection })
+        let running = Running::new(&node, config, Stop::new(), HealthReporter::new())?;
+        Ok(SimulatedNode { node, running })
     }
 
     /// Serves connections from clients and other nodes until `shutdown` completes. Then stops in the same steps as a real node.
@@ -61,23 +57,8 @@ impl SimulatedNode {
         shutdown: impl Future<Output = ()>,
     ) -> Result<(), ServeError> {
         let (clients, connections) = mpsc::unbounded_channel();
-        let SimulatedNode { node, front, stop, streams_per_connection } = self;
-        let accepting = tokio::spawn(accept(Arc::clone(&node), accepted, clients));
-        let mut closing = stop.listeners.subscribe();
-        let closes = async move {
-            // This only fails if the sender was dropped. In that case, the listener closes, too.
-            let _ = closing.wait_for(|closing| *closing).await;
-            accepting.abort();
-        };
-        let connections = UnboundedReceiverStream::new(connections);
-        let serving =
-            grpc::server(streams_per_connection).serve_with_incoming_shutdown(front.grpc, connections, closes);
-        tokio::pin!(serving);
-        tokio::select! {
-            result = &mut serving => result?,
-            () = shutdown => stop.run(&node, &front.under_way, serving).await?,
-        }
-        Ok(())
+        let accepting = tokio::spawn(accept(self.node, accepted, clients));
+        self.running.serve(UnboundedReceiverStream::new(connections), move || accepting.abort(), shutdown).await
     }
 }
 
@@ -110,9 +91,11 @@ struct Connection {
 }
 
 impl Connected for Connection {
-    type ConnectInfo = ();
+    type ConnectInfo = RequestInfo;
 
-    fn connect_info(&self) {}
+    fn connect_info(&self) -> RequestInfo {
+        RequestInfo::default()
+    }
 }
 
 impl AsyncRead for Connection {

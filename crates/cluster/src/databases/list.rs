@@ -1,9 +1,9 @@
 //! Lists the databases of all shards, page by page. A page token names slots and not shards, so it stays valid across splits.
 
 use bytes::Bytes;
-use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Caller, Query, SqlListPosition, SqlListRange, SqlShardList, query, query_result};
+use cirrus_proto::internal::v1::{Query, SqlListPosition, SqlListRange, SqlShardList, query, query_result};
 use cirrus_proto::v1::{SlotRange, SqlListRequest, SqlListResponse};
+use cirrus_proto::{Failure, Principal};
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -21,7 +21,7 @@ impl Databases {
     /// INVALID_FIELD for an invalid page token, and those of [`Router::query`](crate::Router::query).
     pub async fn list_databases(
         &self,
-        caller: Option<&Caller>,
+        principal: Principal<'_>,
         mut request: SqlListRequest,
         deadline: Instant,
     ) -> Result<SqlListResponse, Failure> {
@@ -45,10 +45,9 @@ impl Databases {
             let (slots, count_max) =
                 (Some(SlotRange { last: last.min(range.last), ..range }), (wanted - databases.len()) as u32);
             let list = SqlShardList { request: Some(request.clone()), after: after.clone(), count_max, slots };
-            let query = Query {
-                kind: Some(query::Kind::SqlList(list)),
-                consistency: request.consistency,
-                caller: caller.cloned(),
+            let query = match principal {
+                Principal::Cluster => Query::own(query::Kind::SqlList(list), request.consistency),
+                Principal::Client(caller) => Query::of(caller, query::Kind::SqlList(list), request.consistency),
             };
             match self.router.query(shard_id, &query, deadline, true).await.map(|routed| routed.value.kind) {
                 Ok(Some(query_result::Kind::SqlList(page))) => {

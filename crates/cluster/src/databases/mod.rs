@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_evaluator::databases::database_id;
 use cirrus_evaluator::{await_consistency, check_user};
-use cirrus_machine::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Caller, Command, reply};
 use cirrus_proto::v1::{ReadConsistency, RequestId, SqlDatabase, SqlRemoveRequest};
@@ -77,25 +76,22 @@ impl Databases {
         }
     }
 
-    /// Stores a file as a new database, and returns the database's size in bytes. Checks and converts the file on a blocking thread, then
-    /// stores it in parts. If a part cannot be stored, undoes the import. If that is not possible, requests to the database get
+    /// Stores a file that [`Import::prepare`] has checked and converted as a new database, and returns the database's size in bytes. It is
+    /// stored in parts. If a part cannot be stored, undoes the import. If that is not possible, requests to the database get
     /// DATABASE_BUSY until it is removed or imported again.
     ///
     /// # Errors
-    /// DATABASE_INVALID, DATABASE_TOO_LARGE, DATABASE_EXISTS, DATABASE_BUSY, and those of [`Router::command`].
+    /// DATABASE_EXISTS, DATABASE_BUSY, and those of [`Router::command`].
     pub async fn import_database(
         &self,
         caller: &Caller,
         database: SqlDatabase,
-        file: Vec<u8>,
+        import: Import,
         migration: u64,
         deadline: Instant,
     ) -> Result<u64, Failure> {
-        let limits = *self.cluster.sql_limits();
-        database_id(&database).check(&limits)?;
+        database_id(&database).check(self.cluster.sql_limits())?;
         let shard_id = self.router.shard_of_user(&database.user)?;
-        let prepared = threads::spawn_blocking(move || Import::prepare(&file, &limits));
-        let import = prepared.await.map_err(|error| Failure::internal(format!("an import: {error}")))??;
         let client_id = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
         let mut sequence = 0;
         let mut next_id = |sent_at_ms| {

@@ -13,7 +13,7 @@ use cirrus_proto::v1::{
     SqlListSchemasResponse, SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest,
     SqlPutSphivedbSettingsResponse, SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlVersionCount,
 };
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Principal, Reason};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -99,7 +99,8 @@ impl Definitions {
         let mut status = SqlSchemaStatusResponse { current_version, ..Default::default() };
         let mut page_token = Bytes::new();
         loop {
-            let page = self.databases.list_databases(None, of_dbname(&dbname, page_token), deadline).await?;
+            let page =
+                self.databases.list_databases(Principal::Cluster, of_dbname(&dbname, page_token), deadline).await?;
             for info in page.databases {
                 *versions.entry(info.schema_version).or_default() += 1;
                 if info.upgrade_failure.is_some() {
@@ -141,7 +142,8 @@ impl Definitions {
         let mut made = MigrationProgress::default();
         let mut page_token = Bytes::new();
         loop {
-            let page = self.databases.list_databases(None, of_dbname(dbname, page_token), bound()).await?;
+            let page =
+                self.databases.list_databases(Principal::Cluster, of_dbname(dbname, page_token), bound()).await?;
             for SqlDatabaseInfo { database, schema_version, .. } in page.databases {
                 made.examined += 1;
                 let Some(database) = database.filter(|_| schema_version < current_version) else { continue };

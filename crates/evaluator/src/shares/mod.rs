@@ -361,6 +361,17 @@ impl Shares {
     }
 }
 
+impl Running {
+    /// Ends a request without counting it towards its user's quota, because a command that follows will count.
+    pub fn refund(self) {
+        if let Some(id) = self.ids[USERS] {
+            let (mut ledgers, now) = (self.shares.ledgers.lock(), Instant::now());
+            let tenant = ledgers[USERS].tenant(id, b"", now);
+            tenant.allowances[REQUESTS].iter_mut().for_each(|(_, left)| left.take(-1.0, now));
+        }
+    }
+}
+
 impl Drop for Running {
     fn drop(&mut self) {
         let (mut ledgers, now) = (self.shares.ledgers.lock(), Instant::now());

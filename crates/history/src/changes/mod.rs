@@ -196,6 +196,11 @@ impl Subscription {
         }
     }
 
+    /// Whether the stream has not yet reached a time on one of its shards.
+    pub fn is_before(&self, at_ms: u64) -> bool {
+        self.shards.values().any(|shard| shard.cursor.clock_ms < at_ms)
+    }
+
     fn message(&self, changes: Vec<Change>) -> FollowResponse {
         let cursors = self.shards.values().map(|followed| followed.cursor);
         FollowResponse { changes, position: position::encode(&self.branch, cursors, self.since_ms), begins_at_ms: 0 }

@@ -9,7 +9,6 @@ use cirrus_cluster::{ClusterView, ReplicaReader};
 use cirrus_encryption::Keys;
 use cirrus_engine::{View as _, check_key, named_database};
 use cirrus_evaluator::databases::{database_id, results, statements};
-use cirrus_machine::threads;
 use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{LogCursor, ReadState, Table};
 use cirrus_proto::routing::routing_key;
@@ -62,11 +61,15 @@ impl Past {
         Ok(HistoryGetResponse { pair: live.map(|value| pair_of(key, value)) })
     }
 
-    /// Runs a query on a database as it was at a past moment, with the schema that it had then.
+    /// Reads a database as it was at a past moment, with the schema that it had then. Returns a function that runs the query on it, and
+    /// blocks its thread.
     ///
     /// # Errors
     /// Like [`Self::get_past`], and the query's own errors.
-    pub async fn query_past(&self, request: HistoryQueryRequest) -> Result<HistoryQueryResponse, Failure> {
+    pub async fn prepare_query(
+        &self,
+        request: HistoryQueryRequest,
+    ) -> Result<impl FnOnce() -> Result<HistoryQueryResponse, Failure> + Send + use<>, Failure> {
         let (id, moment) =
             (database_id(named_database(request.database.as_ref())?), self.checked_moment(request.moment)?);
         id.check(self.cluster.sql_limits())?;
@@ -75,10 +78,11 @@ impl Past {
         let only = (Table::Sql, cirrus_sql::prefixes_of(&id).into());
         let mut excerpt = Excerpt::of_one(&id.user, SlotRange::of_user(&id.user), moment, only);
         self.read_past(&mut excerpt).await?;
-        let query = move || {
-            Databases::new(limits)?.query(excerpt.data(&id.user)?, moment.at_ms, Request::new(&id, &statements))
-        };
-        Ok(HistoryQueryResponse { results: results(threads::spawn_blocking(query).await.map_err(Failure::internal)??) })
+        Ok(move || {
+            let found =
+                Databases::new(limits)?.query(excerpt.data(&id.user)?, moment.at_ms, Request::new(&id, &statements))?;
+            Ok(HistoryQueryResponse { results: results(found) })
+        })
     }
 
     /// Refuses a moment in the future, which is most likely a time in the wrong zone.

@@ -1,48 +1,39 @@
 //! Procedure calls over HTTP. The arguments and the result are JSON.
 
-use std::sync::Arc;
-
-use axum::Router;
 use axum::http::HeaderName;
 use axum::response::{IntoResponse, Response};
-use axum::routing::post;
 use cirrus_proto::Failure;
 use cirrus_proto::json::{VALUES_MAX, count_values, from_json, to_json};
-use cirrus_proto::v1::procedures_server::Procedures as _;
 use cirrus_proto::v1::{CallRequest, LuaValue};
 use serde_json::Value;
 
-use super::asked::{Asked, Gateway};
 use super::conditions::refuse_conditions;
 use super::keys::{consistency, json_line};
 use super::problem::Problem;
+use super::request::ApiRequest;
 
 /// The header with the version of the library that ran.
 const LIBRARY_VERSION: HeaderName = HeaderName::from_static("cirrus-library-version");
 
-pub(super) fn routes() -> Router<Arc<Gateway>> {
-    Router::new().route("/v1/call/{procedure}", post(call))
-}
-
-async fn call(mut asked: Asked) -> Result<Response, Problem> {
-    refuse_conditions(&asked.headers)?;
-    let mut keys = asked.parameters.all("key").into_iter();
-    let consistency = consistency(&mut asked.parameters)?;
-    asked.parameters.end()?;
-    let procedure = asked.name()?;
-    let request = CallRequest {
+pub(super) async fn call(mut request: ApiRequest) -> Result<Response, Problem> {
+    refuse_conditions(&request.headers)?;
+    let mut keys = request.parameters.all("key").into_iter();
+    let consistency = consistency(&mut request.parameters)?;
+    request.parameters.end()?;
+    let procedure = request.name()?;
+    let operation = CallRequest {
         procedure: String::from_utf8_lossy(&procedure).into_owned(),
         key: keys
             .next()
             .ok_or_else(|| Failure::invalid_field("key", "missing: it picks the shard that runs the call"))?,
         more_keys: keys.collect(),
-        values: arguments(&asked.body)?,
+        values: arguments(&request.body)?,
         typed_result: true,
         consistency: consistency.into(),
-        request_id: asked.request_id()?,
+        request_id: request.request_id()?,
         ..Default::default()
     };
-    let answer = asked.services()?.procedures.call(asked.request(request)).await?.into_inner();
+    let answer = request.serve(operation).await?;
     let result = json_line(&to_json(&answer.value.unwrap_or_else(LuaValue::nil)));
     Ok(([(LIBRARY_VERSION, answer.library_version)], result).into_response())
 }

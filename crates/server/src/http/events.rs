@@ -3,23 +3,18 @@
 
 use std::convert::Infallible;
 
-use axum::Router;
 use axum::body::Body;
 use axum::http::HeaderName;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
-use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use cirrus_proto::Failure;
 use cirrus_proto::change_json::change_to_json;
-use cirrus_proto::v1::key_value_server::KeyValue as _;
 use cirrus_proto::v1::{Change, WatchRequest, WatchResponse};
 use futures::StreamExt as _;
 use prost::Message as _;
-use tonic::Status;
 
-use super::asked::{Asked, Gateway, single};
-use super::conditions::untagged;
 use super::problem::{self, Problem};
+use super::request::{ApiRequest, single};
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// Proxies hold an answer back until a buffer is full, in order to store or compress it. nginx obeys the last of these headers, and others
@@ -32,24 +27,20 @@ const HEADERS: [(HeaderName, &str); 3] = [
 /// Larger changes are sent without their values. Each watcher gets its own JSON, which can be six times as large as the bytes.
 const CHANGE_BYTES_MAX: usize = 64 * 1024;
 
-pub(super) fn routes() -> Router<std::sync::Arc<Gateway>> {
-    Router::new().route("/v1/watch", get(watch).route_layer(from_fn(untagged)))
-}
-
-async fn watch(mut asked: Asked) -> Result<Response, Problem> {
-    let prefix = asked.parameters.bytes("prefix")?.unwrap_or_default();
-    let first = asked.parameters.bytes("position")?.unwrap_or_default();
-    asked.parameters.end()?;
+pub(super) async fn watch(mut request: ApiRequest) -> Result<Response, Problem> {
+    let prefix = request.parameters.bytes("prefix")?.unwrap_or_default();
+    let first = request.parameters.bytes("position")?.unwrap_or_default();
+    request.parameters.end()?;
     // A browser repeats the original URL when it reconnects, so the header is the newer position.
-    let position = single(&asked.headers, &LAST_EVENT_ID)?.map_or(&first[..], |id| id.as_bytes());
-    let request = WatchRequest { prefix, position: String::from_utf8_lossy(position).into_owned(), batch_size: 1 };
-    let messages = asked.services()?.key_value.watch(asked.request(request)).await?.into_inner();
+    let position = single(&request.headers, &LAST_EVENT_ID)?.map_or(&first[..], |id| id.as_bytes());
+    let operation = WatchRequest { prefix, position: String::from_utf8_lossy(position).into_owned(), batch_size: 1 };
+    let messages = request.serve(operation).await?;
     let events = messages.map(|message| Ok::<_, Infallible>(event(message)));
     Ok((HEADERS, Body::from_stream(events)).into_response())
 }
 
 /// An event without data only moves the position. JSON without indentation has no line breaks.
-fn event(message: Result<WatchResponse, Status>) -> String {
+fn event(message: Result<WatchResponse, Failure>) -> String {
     match message {
         // A sign of life before the first position is known. An empty id would make a browser forget the position that it has.
         Ok(WatchResponse { changes, position }) if changes.is_empty() && position.is_empty() => ":\n\n".to_owned(),
@@ -57,7 +48,7 @@ fn event(message: Result<WatchResponse, Status>) -> String {
             let data: String = changes.into_iter().map(|change| format!("data: {}\n", to_json(change))).collect();
             format!("id: {position}\n{data}\n")
         }
-        Err(status) => format!("event: failure\ndata: {}\n\n", problem::object(&Problem::from(status).0)),
+        Err(failure) => format!("event: failure\ndata: {}\n\n", problem::object(&failure)),
     }
 }
 

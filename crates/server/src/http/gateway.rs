@@ -1,64 +1,68 @@
-//! The public API over HTTP: paths below `/v1`, for clients without gRPC.
-//!
-//! A handler translates the request, and passes it to the service that also answers gRPC requests. Admission, validation, metrics and
-//! errors are therefore the same for both.
-//!
-//! | path | handler |
-//! | --- | --- |
-//! | `/v1/keys`, `/v1/keys/{key}` | `keys` |
-//! | `/v1/call/{procedure}` | `calls` |
-//! | `/v1/watch` | `events` |
-//! | `/v1/status` | the status of the whole cluster |
-//! | `/v1/openapi.json` | the description of all these paths |
-//!
-//! Web pages from other sites cannot use this API: see `hosts`.
+//! Receives a client's request over HTTP: checks its site, authenticates it, admits it for its caller, and only then reads its body.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use axum::Router;
-use axum::http::header::CONTENT_TYPE;
-use axum::http::{Method, Uri};
-use axum::middleware::from_fn;
-use axum::response::IntoResponse;
-use axum::routing::{any, get};
-use cirrus_proto::v1::StatusScope;
+use axum::extract::Request;
+use axum::extract::connect_info::ConnectInfo;
+use axum::http::{HeaderMap, Uri};
+use bytes::Bytes;
+use cirrus_frontend::trace::TraceParent;
+use cirrus_frontend::{Admission, Frontend, RequestHead};
 use cirrus_proto::{Failure, Reason};
 
-use super::asked::{Asked, Gateway};
-use super::conditions::untagged;
-use super::problem::Problem;
-use super::{calls, events, keys};
+use super::hosts::HttpHosts;
+use super::{HttpConnection, whole_bodies};
+use crate::listener::HeaderCredentials;
 
-/// Returns the routes.
-pub(crate) fn router(gateway: Gateway) -> Router {
-    Router::new()
-        .merge(keys::routes())
-        .merge(calls::routes())
-        .merge(events::routes())
-        .route("/v1/status", get(status).route_layer(from_fn(untagged)))
-        .route("/v1/openapi.json", get(describe).route_layer(from_fn(untagged)))
-        .route("/v1/{*path}", any(nothing))
-        .method_not_allowed_fallback(wrong_method)
-        .with_state(Arc::new(gateway))
+/// What all handlers for clients share. It exists before the node has started.
+pub(crate) struct Gateway {
+    frontend: OnceLock<Arc<Frontend>>,
+    hosts: HttpHosts,
+    requests: Admission,
 }
 
-async fn status(asked: Asked) -> Result<impl IntoResponse, Problem> {
-    asked.parameters.end()?;
-    let node = &asked.services()?.node;
-    node.cluster().check_speaks_for_cluster()?;
-    Ok(keys::json_line(&cirrus_proto::status::to_json(&node.surveyor().status_in(StatusScope::Cluster).await)))
+/// A complete request of a known client, which no web page from another site has sent.
+pub(crate) struct Received {
+    pub(crate) frontend: Arc<Frontend>,
+    pub(crate) head: RequestHead,
+    pub(crate) headers: HeaderMap,
+    pub(crate) uri: Uri,
+    pub(crate) body: Bytes,
 }
 
-async fn describe() -> impl IntoResponse {
-    ([(CONTENT_TYPE, "application/json")], include_str!("openapi.json"))
-}
+impl Gateway {
+    /// `requests_max` must be below the listener's maximum number of connections. Otherwise, clients that wait for their answers could
+    /// occupy all connections, and probes would fail.
+    pub(crate) fn new(hosts: HttpHosts, requests_max: usize) -> Gateway {
+        Gateway { frontend: OnceLock::new(), hosts, requests: Admission::new("http", requests_max) }
+    }
 
-async fn nothing(uri: Uri) -> Problem {
-    let problem = format!("{} is no path of this API; GET /v1/openapi.json lists them", uri.path());
-    Failure::new(Reason::PathNotFound, problem).into()
-}
+    /// Lets requests in, once the node has started.
+    pub(crate) fn open(&self, frontend: Arc<Frontend>) {
+        self.frontend.get_or_init(|| frontend);
+    }
 
-async fn wrong_method(method: Method, uri: Uri) -> Problem {
-    let problem = format!("{} does not support {method}; GET /v1/openapi.json lists the methods", uri.path());
-    Failure::new(Reason::MethodNotAllowed, problem).into()
+    /// Receives a request, which keeps its permit until it has been answered. `bytes_max` returns the maximum length of its body.
+    pub(crate) async fn receive(
+        &self,
+        request: Request,
+        bytes_max: impl FnOnce(&Frontend) -> usize,
+    ) -> Result<Received, Failure> {
+        let (parts, body) = request.into_parts();
+        self.hosts.check(&parts.headers).map_err(|problem| Failure::new(Reason::OriginNotAllowed, problem))?;
+        let frontend =
+            self.frontend.get().ok_or_else(|| Failure::new(Reason::NotReady, "the node is starting"))?.clone();
+        let ConnectInfo(HttpConnection(connection)) =
+            parts.extensions.get().ok_or_else(|| Failure::internal("the request has no connection"))?;
+        let client =
+            frontend.authenticate(&HeaderCredentials(&parts.headers, Some(connection)), parts.uri.path()).await?;
+        *connection.permit.lock() = Some(self.requests.admit(client.share())?);
+        connection.belongs_to(client.share());
+        let body = whole_bodies::read(body, bytes_max(&frontend), frontend.bodies(), client.share()).await?;
+        connection.received_request();
+        let trace = TraceParent::read(|name| parts.headers.get(name)?.to_str().ok());
+        let head =
+            RequestHead { client, timeout: None, is_forwarded: false, origin: Some(connection.origin(0)), trace };
+        Ok(Received { frontend, head, headers: parts.headers, uri: parts.uri, body })
+    }
 }

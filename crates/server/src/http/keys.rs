@@ -1,14 +1,10 @@
 //! Access to keys over HTTP: `/v1/keys/{key}` reads and writes a key's value as plain bytes, and `/v1/keys` lists keys.
 
-use axum::Router;
 use axum::body::Body;
 use axum::http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_TYPE, ETAG, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
-use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
 use cirrus_proto::json::pair_to_json;
-use cirrus_proto::v1::key_value_server::KeyValue as _;
 use cirrus_proto::v1::write_condition::Kind;
 use cirrus_proto::v1::{
     DeleteRequest, GetRequest, IncrementRequest, PutRequest, ReadConsistency, RequestId, ScanRequest, ScanResponse,
@@ -17,32 +13,24 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, Reason};
 use futures::StreamExt as _;
 use serde_json::json;
-use tonic::Status;
 
-use super::asked::{Asked, Gateway};
-use super::conditions::{Conditions, Written, refuse_conditions, untagged};
+use super::conditions::{Conditions, Written, refuse_conditions};
 use super::parameters::Parameters;
 use super::problem::{self, Problem, etag};
 use super::ranges;
+use super::request::ApiRequest;
 
 /// The header with the time at which a value expires, in Unix milliseconds.
 const EXPIRES_AT: HeaderName = HeaderName::from_static("cirrus-expires-at-ms");
 /// The header with a value's flags, a number that is stored with the value.
 const FLAGS: HeaderName = HeaderName::from_static("cirrus-flags");
 
-pub(super) fn routes() -> Router<std::sync::Arc<Gateway>> {
-    Router::new()
-        .route("/v1/keys", get(list).route_layer(from_fn(untagged)))
-        .route("/v1/keys/{key}", get(read).put(write).delete(remove))
-        .route("/v1/keys/{key}/increment", post(increment))
-}
-
-async fn read(method: Method, mut asked: Asked) -> Result<Response, Problem> {
-    let consistency = consistency(&mut asked.parameters)?;
-    asked.parameters.end()?;
-    let conditions = Conditions::of(&asked.headers)?;
-    let request = asked.request(GetRequest { key: asked.name()?, consistency: consistency.into() });
-    let found = asked.services()?.key_value.get(request).await?.into_inner();
+pub(super) async fn read(method: Method, mut request: ApiRequest) -> Result<Response, Problem> {
+    let consistency = consistency(&mut request.parameters)?;
+    request.parameters.end()?;
+    let conditions = Conditions::of(&request.headers)?;
+    let operation = GetRequest { key: request.name()?, consistency: consistency.into() };
+    let found = request.serve(operation).await?;
     if !found.found {
         return Err(absent());
     }
@@ -52,7 +40,7 @@ async fn read(method: Method, mut asked: Asked) -> Result<Response, Problem> {
         // Without the value's length, the answer to HEAD would state a length of 0.
         (StatusCode::NOT_MODIFIED, [(CONTENT_LENGTH, found.value.len())]).into_response()
     } else if method == Method::GET {
-        ranges::answer(&asked.headers, &etag, found.value)
+        ranges::answer(&request.headers, &etag, found.value)
     } else {
         found.value.into_response()
     };
@@ -68,28 +56,29 @@ async fn read(method: Method, mut asked: Asked) -> Result<Response, Problem> {
     Ok(response)
 }
 
-async fn write(mut asked: Asked) -> Result<Response, Problem> {
-    let ttl_ms = asked.parameters.parsed("ttl_ms", "a number of milliseconds")?.unwrap_or(0);
-    let flags = asked.parameters.parsed("flags", "a number of 32 bits")?.unwrap_or(0);
-    asked.parameters.end()?;
-    ranges::refuse_part(&asked.headers)?;
-    let (asked, key, id) = (&asked, &asked.name()?, &asked.request_id()?);
+pub(super) async fn write(mut request: ApiRequest) -> Result<Response, Problem> {
+    let ttl_ms = request.parameters.parsed("ttl_ms", "a number of milliseconds")?.unwrap_or(0);
+    let flags = request.parameters.parsed("flags", "a number of 32 bits")?.unwrap_or(0);
+    request.parameters.end()?;
+    ranges::refuse_part(&request.headers)?;
+    let (request, key, id) = (&request, &request.name()?, &request.request_id()?);
     let put = move |condition, sequence| async move {
         let request_id = id.clone().map(|id| RequestId { sequence, ..id });
-        let request = PutRequest { key: key.clone(), value: asked.body.clone(), ttl_ms, flags, condition, request_id };
-        let answer = asked.services()?.key_value.put(asked.request(request)).await?.into_inner();
+        let operation =
+            PutRequest { key: key.clone(), value: request.body.clone(), ttl_ms, flags, condition, request_id };
+        let answer = request.serve(operation).await?;
         Ok(Written { applied: answer.applied, version: answer.version })
     };
-    let Written { applied, version } = Conditions::of(&asked.headers)?.write(put).await?;
+    let Written { applied, version } = Conditions::of(&request.headers)?.write(put).await?;
     if !applied {
         return Err(Failure::condition_failed(version).into());
     }
     Ok(([(ETAG, etag(version))], json_line(&json!({ "version": version }))).into_response())
 }
 
-async fn remove(asked: Asked) -> Result<Response, Problem> {
-    asked.parameters.end()?;
-    let (asked, key, id) = (&asked, &asked.name()?, &asked.request_id()?);
+pub(super) async fn remove(request: ApiRequest) -> Result<Response, Problem> {
+    request.parameters.end()?;
+    let (request, key, id) = (&request, &request.name()?, &request.request_id()?);
     let delete = move |condition: Option<WriteCondition>, sequence| async move {
         // A delete takes no `if_absent`. Version 0 means the same.
         let condition = condition.map(|condition| match condition.kind {
@@ -97,11 +86,11 @@ async fn remove(asked: Asked) -> Result<Response, Problem> {
             _ => condition,
         });
         let request_id = id.clone().map(|id| RequestId { sequence, ..id });
-        let request = DeleteRequest { key: key.clone(), condition, request_id };
-        let answer = asked.services()?.key_value.delete(asked.request(request)).await?.into_inner();
+        let operation = DeleteRequest { key: key.clone(), condition, request_id };
+        let answer = request.serve(operation).await?;
         Ok(Written { applied: answer.deleted, version: answer.version })
     };
-    match Conditions::of(&asked.headers)?.write(delete).await? {
+    match Conditions::of(&request.headers)?.write(delete).await? {
         Written { applied: true, .. } => Ok(StatusCode::NO_CONTENT.into_response()),
         // Conditions count only for a request that would succeed without them.
         Written { version: 0, .. } => Err(absent()),
@@ -109,22 +98,22 @@ async fn remove(asked: Asked) -> Result<Response, Problem> {
     }
 }
 
-async fn increment(mut asked: Asked) -> Result<Response, Problem> {
-    refuse_conditions(&asked.headers)?;
-    let delta = asked.parameters.parsed("by", "a number of 64 bits")?.unwrap_or(1);
-    let ttl_ms = asked.parameters.parsed("ttl_ms", "a number of milliseconds")?.unwrap_or(0);
-    asked.parameters.end()?;
-    let request = IncrementRequest { key: asked.name()?, delta, ttl_ms, request_id: asked.request_id()? };
-    let answer = asked.services()?.key_value.increment(asked.request(request)).await?.into_inner();
+pub(super) async fn increment(mut request: ApiRequest) -> Result<Response, Problem> {
+    refuse_conditions(&request.headers)?;
+    let delta = request.parameters.parsed("by", "a number of 64 bits")?.unwrap_or(1);
+    let ttl_ms = request.parameters.parsed("ttl_ms", "a number of milliseconds")?.unwrap_or(0);
+    request.parameters.end()?;
+    let operation = IncrementRequest { key: request.name()?, delta, ttl_ms, request_id: request.request_id()? };
+    let answer = request.serve(operation).await?;
     let body = json_line(&json!({ "value": answer.value, "version": answer.version }));
     Ok(([(ETAG, etag(answer.version))], body).into_response())
 }
 
 /// Streams one JSON object per line, in the order of keys. If a scan fails midway, the last line has the field `error`.
-async fn list(mut asked: Asked) -> Result<Response, Problem> {
-    let parameters = &mut asked.parameters;
+pub(super) async fn list(mut request: ApiRequest) -> Result<Response, Problem> {
+    let parameters = &mut request.parameters;
     let keys_only = parameters.parsed("keys_only", "true or false")?.unwrap_or(false);
-    let request = ScanRequest {
+    let operation = ScanRequest {
         start: parameters.bytes("start")?.unwrap_or_default(),
         end: parameters.bytes("end")?.unwrap_or_default(),
         prefix: parameters.bytes("prefix")?.unwrap_or_default(),
@@ -133,15 +122,15 @@ async fn list(mut asked: Asked) -> Result<Response, Problem> {
         consistency: consistency(parameters)?.into(),
     };
     parameters.end()?;
-    let pages = asked.services()?.key_value.scan(asked.request(request)).await?.into_inner();
+    let pages = request.serve(operation).await?;
     let lines = pages.map(move |page| Ok::<_, std::convert::Infallible>(lines(page, keys_only)));
     Ok(([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response())
 }
 
-fn lines(page: Result<ScanResponse, Status>, keys_only: bool) -> String {
+fn lines(page: Result<ScanResponse, Failure>, keys_only: bool) -> String {
     match page {
         Ok(page) => page.pairs.iter().map(|pair| format!("{}\n", pair_to_json(pair, keys_only))).collect(),
-        Err(status) => format!("{}\n", json!({ "error": problem::object(&Problem::from(status).0) })),
+        Err(failure) => format!("{}\n", json!({ "error": problem::object(&failure) })),
     }
 }
 

@@ -75,7 +75,12 @@ impl Parameters {
 /// A fuzz target (crates/fuzz).
 #[doc(hidden)]
 pub fn fuzz_address(text: &str) {
-    drop((segment(text, 0), Parameters::of(Some(text)), super::host_of(text), crate::deadline::parse_timeout(text)));
+    drop((
+        segment(text, 0),
+        Parameters::of(Some(text)),
+        super::host_of(text),
+        crate::grpc::timeout::parse_timeout(text),
+    ));
 }
 
 #[cfg(test)]

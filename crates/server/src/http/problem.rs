@@ -5,7 +5,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use cirrus_proto::{Failure, Reason};
 use serde_json::json;
-use tonic::{Code, Status};
+use tonic::Code;
 
 /// A failure that will be sent to a client.
 #[derive(Debug)]
@@ -14,12 +14,6 @@ pub(super) struct Problem(pub(super) Failure);
 impl From<Failure> for Problem {
     fn from(failure: Failure) -> Problem {
         Problem(failure)
-    }
-}
-
-impl From<Status> for Problem {
-    fn from(status: Status) -> Problem {
-        Problem(Failure::from_status(&status).unwrap_or_else(|| Failure::internal(status.message())))
     }
 }
 

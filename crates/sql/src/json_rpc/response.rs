@@ -86,29 +86,74 @@ impl Incoming {
     /// Returns the body of the answer. `outcomes` contains the outcome of each of [`Incoming::calls`], in order. A call without an outcome
     /// is reported as failed.
     pub fn answer(&self, outcomes: impl IntoIterator<Item = Result<Answer, Failure>>) -> Vec<u8> {
-        let mut outcomes = outcomes.into_iter();
-        let mut respond = |Identified { id, version_2, call }: &Identified| -> Vec<u8> {
-            let outcome = match call {
-                Ok(call) => match outcomes.next() {
-                    Some(outcome) => outcome.and_then(|answer| written(call, answer)).map_err(RpcError::from),
-                    None => Err(RpcError::from(Failure::internal("the call was not made"))),
-                },
-                Err(refused) => Err(refused.clone()),
-            };
-            let jsonrpc = version_2.then_some("2.0");
-            let (result, error) = match outcome {
-                Ok(result) => (Some(result), None),
-                Err(error) => (None, Some(error)),
-            };
-            let response = Response { jsonrpc, result, error, id };
-            serde_json::to_vec(&response).expect("strings, numbers and lists of them can be written")
-        };
-        let mut bodies = self.calls.iter().map(&mut respond);
-        if !self.is_batch {
-            return bodies.next().unwrap_or_default();
-        }
-        [&b"["[..], &bodies.collect::<Vec<_>>().join(&b","[..]), b"]"].concat()
+        self.join(outcomes.into_iter().enumerate().map(|(nth, outcome)| self.answer_call(nth, outcome)).collect())
     }
+
+    /// Returns the answer to one of [`Incoming::calls`], counted from 0, as a part for [`Incoming::join`].
+    pub fn answer_call(&self, nth: usize, outcome: Result<Answer, Failure>) -> Vec<u8> {
+        let mut valid = self.calls.iter().filter_map(|one| Some((one, one.call.as_ref().ok()?)));
+        let Some((one, call)) = valid.nth(nth) else { return Vec::new() };
+        response(one, outcome.and_then(|answer| written(call, answer)).map_err(RpcError::from))
+    }
+
+    /// Returns the body of the answer, from the answers to [`Incoming::calls`] in order. A call without one is reported as failed.
+    pub fn join(&self, answers: Vec<Vec<u8>>) -> Vec<u8> {
+        let mut body = Vec::new();
+        body.reserve_exact(if self.is_batch {
+            answers.iter().map(|answer| answer.len() + 1).sum::<usize>() + 1
+        } else {
+            0
+        });
+        let mut answers = answers.into_iter();
+        let not_made = || Err(RpcError::from(Failure::internal("the call was not made")));
+        for one in &self.calls {
+            let answer = match &one.call {
+                Ok(_) => answers.next().unwrap_or_else(|| response(one, not_made())),
+                Err(refused) => response(one, Err(refused.clone())),
+            };
+            if !self.is_batch {
+                return answer;
+            }
+            body.push(if body.is_empty() { b'[' } else { b',' });
+            body.extend_from_slice(&answer);
+        }
+        body.push(b']');
+        body
+    }
+}
+
+impl Answer {
+    /// Returns about how many bytes the answer takes as JSON, in which one byte of a value may take six.
+    pub fn json_bytes(&self) -> usize {
+        let Answer::Executed(results) = self else { return 0 };
+        let escaped = |bytes: &[u8], is_text: bool| {
+            let width = |byte: &u8| match byte {
+                0..0x20 => 6,
+                b'"' | b'\\' => 2,
+                0x80.. if !is_text => 3,
+                _ => 1,
+            };
+            bytes.iter().map(width).sum::<usize>() + 3
+        };
+        let cell = |cell: &Cell| match cell {
+            Cell::Null => 5,
+            Cell::Integer(_) | Cell::Real(_) => 24,
+            Cell::Text(text) => escaped(text.as_bytes(), true),
+            Cell::Blob(blob) => escaped(blob, false),
+        };
+        let names =
+            results.iter().flat_map(|result| &result.columns).map(|column| escaped(column.name.as_bytes(), true));
+        results.iter().flat_map(|result| &result.rows).flatten().map(cell).chain(names).sum()
+    }
+}
+
+fn response(Identified { id, version_2, .. }: &Identified, outcome: Result<Outcome, RpcError>) -> Vec<u8> {
+    let (result, error) = match outcome {
+        Ok(result) => (Some(result), None),
+        Err(error) => (None, Some(error)),
+    };
+    let response = Response { jsonrpc: version_2.then_some("2.0"), result, error, id };
+    serde_json::to_vec(&response).expect("strings, numbers and lists of them can be written")
 }
 
 fn written(call: &Call, answer: Answer) -> Result<Outcome, Failure> {

@@ -1,0 +1,239 @@
+//! Limits the memory for answers that clients have not read yet.
+//!
+//! An answer stays in memory until its last byte is sent, and the client determines how long that takes. The bytes of waiting answers are
+//! therefore counted for each connection and for the node. When a connection reaches its limit,
+//!
+//! - a read that has found a large value drops it, and reads it again once the client has read enough answers ([`Origin::room_by`]);
+//! - the answer to a command is kept until twice the limit is reached, since the command must not run again to produce it. Above that,
+//!   answers are dropped ([`ConnectionAnswers::dropped`]).
+//!
+//! Small answers are never dropped. The limit on open requests per connection is enough for them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_proto::{Failure, Reason};
+use metrics::Gauge;
+use tokio::time::Instant;
+
+use super::read_queue::{ReadPermit, ReadQueue};
+
+/// Minimum size of a counted answer. Counting needs an allocation, which would noticeably slow down smaller answers.
+const COUNTED_FROM_BYTES: usize = 4096;
+
+/// Counts the bytes of answers that wait on all connections of the node.
+pub struct Answers {
+    /// Maximum number of waiting bytes on one connection.
+    connection_bytes_max: usize,
+    /// Maximum number of waiting bytes on all connections together. Above it, each connection can still have one large answer at a time.
+    node_bytes_max: usize,
+    bytes: AtomicUsize,
+    gauge: Gauge,
+}
+
+/// Counts the bytes of answers that wait on one connection.
+pub struct ConnectionAnswers {
+    answers: Arc<Answers>,
+    bytes: AtomicUsize,
+    /// When the limit is reached, lets only one read at a time produce a large answer, so that at most one exceeds the limit.
+    reads: ReadQueue,
+}
+
+impl Answers {
+    /// Creates the limits for each connection and for the node, in bytes.
+    pub fn new(connection_bytes_max: usize, node_bytes_max: usize) -> Arc<Answers> {
+        let gauge = metrics::gauge!("cirrus_answers_waiting_bytes");
+        Arc::new(Answers { connection_bytes_max, node_bytes_max, bytes: AtomicUsize::new(0), gauge })
+    }
+
+    /// Returns the number of waiting bytes on the whole node.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Updates the metric `cirrus_answers_waiting_bytes`.
+    pub fn report(&self) {
+        self.gauge.set(self.bytes() as f64);
+    }
+
+    /// Whether the node has reached its limit.
+    pub fn is_full(&self) -> bool {
+        self.bytes() > self.node_bytes_max
+    }
+}
+
+impl ConnectionAnswers {
+    /// Begins to count for a new connection.
+    pub fn new(answers: Arc<Answers>) -> ConnectionAnswers {
+        ConnectionAnswers { answers, bytes: AtomicUsize::new(0), reads: ReadQueue::default() }
+    }
+
+    /// Returns the number of waiting bytes.
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Whether there is no room for a large answer. A client that has read all its answers always gets the next one, however much data
+    /// waits for other clients.
+    #[inline]
+    pub(crate) fn is_full(&self) -> bool {
+        let bytes = self.bytes();
+        bytes > self.answers.connection_bytes_max || (bytes > 0 && self.answers.is_full())
+    }
+
+    /// Returns a failure if too many bytes are already waiting, so that an answer of this size must be dropped.
+    pub(crate) fn dropped(&self, answer_bytes: impl FnOnce() -> usize) -> Option<Failure> {
+        if !self.is_full() {
+            return None;
+        }
+        let most = self.answers.connection_bytes_max;
+        let limit = if self.answers.is_full() { most } else { 2 * most };
+        let (bytes, answer_bytes) = (self.bytes(), answer_bytes());
+        if bytes <= limit || answer_bytes < COUNTED_FROM_BYTES {
+            return None;
+        }
+        let message = format!(
+            "the answer of {answer_bytes} bytes was dropped, since {bytes} bytes of answers wait for the client of this \
+             connection, above the limit of {limit}; what the request changed is done: take the answers, and send it again"
+        );
+        let failure = Failure::new(Reason::OutcomeUnknown, message);
+        Some(failure.with("limit", limit).with("actual", bytes).retry_after(Duration::from_secs(1)))
+    }
+
+    fn add(&self, request: u64, bytes: usize) {
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.answers.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.reads.answer_waits(request);
+    }
+
+    fn remove(&self, request: u64, bytes: usize) {
+        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.answers.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.reads.answer_left(request);
+    }
+}
+
+/// A part of an answer. It is counted until the connection frees it, whether or not it was sent.
+struct Held {
+    bytes: Bytes,
+    origin: Origin,
+}
+
+/// The connection on which a request arrived, and the request's number on it.
+#[derive(Clone)]
+pub struct Origin {
+    /// The answers that wait on the connection.
+    pub answers: Arc<ConnectionAnswers>,
+    /// Requests are numbered in the order in which they arrive.
+    pub number: u64,
+}
+
+impl Origin {
+    /// Counts a part of the request's answer until the returned bytes are freed.
+    #[inline]
+    pub fn hold(&self, bytes: Bytes) -> Bytes {
+        if bytes.len() < COUNTED_FROM_BYTES {
+            return bytes;
+        }
+        self.answers.add(self.number, bytes.len());
+        Bytes::from_owner(Held { bytes, origin: self.clone() })
+    }
+
+    /// Whether a read must drop an answer of this size, and wait for room.
+    pub fn lacks_room_for(&self, answer_bytes: impl FnOnce() -> usize) -> bool {
+        self.answers.is_full() && answer_bytes() >= COUNTED_FROM_BYTES
+    }
+
+    /// Waits until the request may produce a large answer. Keep the result while producing it.
+    pub(crate) async fn room(&self) -> ReadPermit<'_> {
+        self.answers.reads.wait(self.number, || !self.answers.is_full()).await
+    }
+
+    /// Waits until the request may produce a large answer. Keep the result while producing it.
+    ///
+    /// # Errors
+    /// DEADLINE_EXCEEDED.
+    pub async fn room_by(&self, deadline: Instant) -> Result<ReadPermit<'_>, Failure> {
+        tokio::time::timeout_at(deadline, self.room()).await.map_err(|_| {
+            let problem = format!("{} bytes of answers wait for the client of this connection", self.answers.bytes());
+            Failure::new(Reason::DeadlineExceeded, problem)
+        })
+    }
+}
+
+impl AsRef<[u8]> for Held {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.origin.answers.remove(self.origin.number, self.bytes.len());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    fn connection(answers: &Arc<Answers>) -> Arc<ConnectionAnswers> {
+        Arc::new(ConnectionAnswers::new(Arc::clone(answers)))
+    }
+
+    fn request(waiting: &Arc<ConnectionAnswers>) -> Origin {
+        Origin { answers: Arc::clone(waiting), number: 0 }
+    }
+
+    fn answer(waiting: &Arc<ConnectionAnswers>, bytes: usize) -> Bytes {
+        request(waiting).hold(vec![0; bytes].into())
+    }
+
+    #[test]
+    fn what_is_sent_or_given_up_makes_room() {
+        let answers = Answers::new(10_000, 15_000);
+        let (one, other) = (connection(&answers), connection(&answers));
+        let small = answer(&one, COUNTED_FROM_BYTES - 1);
+        assert_eq!(answers.bytes(), 0, "small answers are not counted");
+        let mut sent = answer(&one, 10_001);
+        assert!(one.is_full() && !other.is_full());
+        let part = sent.split_to(10_000);
+        drop(sent);
+        assert!(one.is_full(), "a part keeps the whole in memory");
+        let second = answer(&other, 5_000);
+        assert!(answers.is_full() && other.is_full(), "the node has no room");
+        let third = connection(&answers);
+        assert!(!third.is_full(), "who took everything gets an answer");
+        drop((part, second, small));
+        assert_eq!((answers.bytes(), one.bytes()), (0, 0));
+    }
+
+    #[tokio::test]
+    async fn reads_wait_until_the_client_takes_something() {
+        let waiting = connection(&Answers::new(10_000, 1_000_000));
+        let waits = answer(&waiting, 20_000);
+        let later = request(&waiting);
+        let read = tokio::spawn(async move { drop(later.room().await) });
+        tokio::task::yield_now().await;
+        assert!(!read.is_finished());
+        drop(waits);
+        read.await.unwrap();
+    }
+
+    #[test]
+    fn a_commands_answer_is_dropped_above_twice_the_limit() {
+        let waiting = connection(&Answers::new(10_000, 1_000_000));
+        let _waits = answer(&waiting, 20_000);
+        assert_eq!(waiting.dropped(|| 5_000), None);
+        let _waits_too = answer(&waiting, 5_000);
+        assert_eq!(waiting.dropped(|| 100), None, "small answers always go");
+        let failure = waiting.dropped(|| 5_000).unwrap();
+        assert_eq!(failure.reason, Reason::OutcomeUnknown);
+        assert!(failure.message.contains("25000 bytes") && failure.message.contains("limit of 20000"), "{failure}");
+    }
+}

@@ -1,0 +1,51 @@
+//! Charges work that no shard's leader sees, such as reads of the past, to its caller and its user.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cirrus_evaluator::{Claim, Evaluators, Running};
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::Caller;
+use tokio::time::Instant;
+
+/// The shares and the quota to which one request counts.
+#[derive(Clone)]
+pub(crate) struct Meter {
+    evaluators: Arc<Evaluators>,
+    caller: Caller,
+    user: Bytes,
+}
+
+impl Meter {
+    /// `user` owns the request's data; empty if there is no single one.
+    pub(crate) fn new(evaluators: &Arc<Evaluators>, caller: &Caller, user: &[u8]) -> Meter {
+        Meter { evaluators: evaluators.clone(), caller: caller.clone(), user: Bytes::copy_from_slice(user) }
+    }
+
+    fn claim(&self) -> Claim<'_> {
+        Claim::of_caller(Some(&self.caller), &self.user)
+    }
+
+    /// Counts the request, after waiting for any debt to be paid. Fails with QUOTA_EXCEEDED or SHARE_EXCEEDED.
+    pub(crate) async fn enter(&self, deadline: Instant) -> Result<Running, Failure> {
+        self.evaluators.shares().enter(self.claim(), &self.evaluators.rights().policy(), deadline).await
+    }
+
+    /// Runs work on this thread, and charges its processor time.
+    pub(crate) fn measure<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.evaluators.shares().measure(self.claim(), work)
+    }
+
+    /// Runs a future, and charges the processor time that polling it takes.
+    pub(crate) async fn measure_future<F: Future>(&self, work: F) -> F::Output {
+        let mut work = pin!(work);
+        poll_fn(|context| self.measure(|| work.as_mut().poll(context))).await
+    }
+
+    /// Charges the bytes of an answer.
+    pub(crate) fn charge_answer(&self, bytes: usize) {
+        self.evaluators.shares().charge_bytes(self.claim(), bytes, false);
+    }
+}

@@ -1,0 +1,48 @@
+//! The cluster's state, its nodes and its settings.
+
+use cirrus_access::Action;
+use cirrus_proto::v1;
+
+use crate::authorization::Need;
+use crate::metering::Meter;
+use crate::streams::verification;
+
+operations! {
+    "Cluster/Status": v1::StatusRequest => one v1::StatusResponse, Need::Identity,
+        |front, context, request| {
+            front.node.cluster().check_speaks_for_cluster()?;
+            // Clients need the plain status to route their requests, so that is free. Details count for a token's user.
+            if request.scope() != v1::StatusScope::Unspecified && context.share.user != 0 {
+                drop(Meter::new(front.node.evaluators(), &context.caller, &context.caller.only_user).enter(context.deadline).await?);
+            }
+            Ok(front.node.surveyor().status_in(request.scope()).await)
+        };
+    "Cluster/Verify": v1::VerifyRequest => stream v1::VerifyResponse, Need::Right(Action::Cluster),
+        |front, context, request| {
+            front.node.cluster().check_speaks_for_cluster()?;
+            let plan = verification::Plan::of(request, front.node.router().shard_map()?.shard_count())?;
+            Ok(verification::start(front.node.verifier(), &front.stopping, front.capacity.verifications.admit(context.share)?, plan))
+        };
+    "Cluster/AddNode": v1::AddNodeRequest => one v1::AddNodeResponse, Need::Right(Action::Cluster),
+        |front, context, request| front.node.placement().add_node(request, context.deadline).await;
+    "Cluster/DrainNode": v1::DrainNodeRequest => one v1::DrainNodeResponse, Need::Right(Action::Cluster),
+        |front, context, request| front.node.placement().drain_node(request, context.deadline).await;
+    "Cluster/RemoveNode": v1::RemoveNodeRequest => one v1::RemoveNodeResponse, Need::Right(Action::Cluster),
+        |front, context, request| front.node.placement().remove_node(request, context.deadline).await;
+    "Cluster/SplitShards": v1::SplitShardsRequest => one v1::SplitShardsResponse, Need::Right(Action::Cluster),
+        |front, context, request| front.node.placement().split_shards(request, context.deadline).await;
+    "Cluster/GetPlan": v1::GetPlanRequest => one v1::GetPlanResponse, Need::RightToLook(Action::Cluster),
+        |front, context, request| front.node.placement().get_plan(request, context.deadline).await;
+    "Cluster/PauseMoves": v1::PauseMovesRequest => one v1::PauseMovesResponse, Need::Right(Action::Cluster),
+        |front, context, request| front.node.placement().pause_moves(request, context.deadline).await;
+    "Cluster/ListEvents": v1::ListEventsRequest => one v1::ListEventsResponse, Need::RightToLook(Action::Cluster),
+        |front, context, request| front.node.placement().list_events(request, context.deadline).await;
+    "Cluster/GetSettings": v1::GetSettingsRequest => one v1::GetSettingsResponse, Need::RightToLook(Action::Cluster),
+        |front, context, request| front.node.placement().get_settings(request, context.deadline).await;
+    "Cluster/ChangeSettings": v1::ChangeSettingsRequest => one v1::ChangeSettingsResponse, Need::Right(Action::Cluster),
+        |front, context, request| front.node.placement().change_settings(request, context.deadline).await;
+    "Cluster/FinalizeUpgrade": v1::FinalizeUpgradeRequest => one v1::FinalizeUpgradeResponse, Need::RightOrFirstAdministrator(Action::Cluster),
+        |front, context, request| front.node.placement().finalize_upgrade(request, context.deadline).await;
+    "Cluster/Recover": v1::RecoverRequest => one v1::RecoverResponse, Need::LocalRight(Action::Cluster),
+        |front, context, request| front.node.recovery().recover(request, context.deadline).await;
+}

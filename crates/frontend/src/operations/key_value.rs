@@ -1,0 +1,46 @@
+//! Keys and values, and their changes.
+
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{query, query_result, reply};
+use cirrus_proto::v1;
+
+use crate::authorization::Need;
+use crate::streams::Messages;
+
+/// Many requests on one stream. Those to the same shard take effect in their order; each is authorized, audited and charged by itself.
+pub struct Pipeline(pub Messages<v1::PipelineRequest>);
+
+operations! {
+    "KeyValue/Get": v1::GetRequest => routed v1::GetResponse, Need::Data,
+        |front, context, request| {
+            let (shard_id, consistency) = (front.shards.validate_get(&request)?, request.consistency);
+            answer_of!(query_result::Kind::Get, front.shards.query(context, shard_id, query::Kind::Get(request), consistency).await?)
+        };
+    "KeyValue/Put": v1::PutRequest => routed v1::PutResponse, Need::Data,
+        |front, context, request| answer_of!(reply::Kind::Put, front.shards.command(context, Kind::Put(request)).await?);
+    "KeyValue/Delete": v1::DeleteRequest => routed v1::DeleteResponse, Need::Data,
+        |front, context, request| answer_of!(reply::Kind::Delete, front.shards.command(context, Kind::Delete(request)).await?);
+    "KeyValue/Increment": v1::IncrementRequest => routed v1::IncrementResponse, Need::Data,
+        |front, context, request| answer_of!(reply::Kind::Increment, front.shards.command(context, Kind::Increment(request)).await?);
+    "KeyValue/Batch": v1::BatchRequest => routed v1::BatchResponse, Need::Data,
+        |front, context, request| answer_of!(reply::Kind::Batch, front.shards.command(context, Kind::Batch(request)).await?);
+    "KeyValue/Transact": v1::TransactRequest => routed v1::TransactResponse, Need::Data,
+        |front, context, request| answer_of!(reply::Kind::Transact, front.shards.command(context, Kind::Transact(request)).await?);
+    "KeyValue/Scan": v1::ScanRequest => finite v1::ScanResponse, Need::Data,
+        |front, context, request| {
+            let (permit, metrics) = (front.capacity.scans.admit(context.share)?, &<v1::ScanRequest as super::Operation>::method().metrics);
+            front.scans.start(context, permit, metrics, request)
+        };
+    "KeyValue/Watch": v1::WatchRequest => stream v1::WatchResponse, Need::Data,
+        |front, context, request| {
+            let permit = front.capacity.watchers.admit(context.share)?;
+            front.watchers.watch(context, permit, request).await
+        };
+    "KeyValue/Pipeline": Pipeline => stream v1::PipelineResponse, Need::Data,
+        |front, context, Pipeline(requests)| {
+            front.node.cluster().check_speaks_for_cluster()?;
+            front.pipelines.open(context, front.capacity.pipelines.admit(context.share)?, requests)
+        };
+    "Changes/Follow": v1::FollowRequest => stream v1::FollowResponse, Need::Data,
+        |front, context, request| front.watchers.follow(context, front.capacity.watchers.admit(context.share)?, request, true).await;
+}

@@ -1,0 +1,444 @@
+//! An open pipeline. It is a stream of answers, and polling it also reads requests and runs them.
+//!
+//! Neither the stream nor a request needs its own task. gRPC polls the stream, and each poll collects all finished answers. Answers to
+//! commands that were committed together are therefore sent in one frame. Commands keep the order in which they were read, since starting a
+//! command puts it into its shard's mailbox immediately.
+//!
+//! While answers wait to be sent, or too many requests are running, no request is read. As a result, flow control slows down a client that
+//! does not read its answers.
+
+mod relayed;
+mod splits;
+
+use std::collections::{HashMap, VecDeque};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use cirrus_proto::v1::pipeline_response::Response;
+use cirrus_proto::v1::{PipelineRequest, PipelineResponse};
+use cirrus_proto::{Failure, Reason, ShardMap};
+use cirrus_replication::Recipient;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{Stream, StreamExt as _};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, Sleep};
+
+use super::lane::{Access, Lane, Runner, Step};
+use super::relay::Relay;
+use super::translate::{METRICS, Operation, response_of_failure};
+use crate::forwarder::Opening;
+
+/// Maximum number of requests that are read before answers are collected again.
+const READ_AT_ONCE: usize = 256;
+/// Maximum size of the finished answers that wait for the client, in bytes. The last answer may exceed this limit.
+const READY_BYTES_MAX: usize = 256 * 1024;
+/// How long requests to a shard without a leader wait before they are tried again. This is repeated until their deadline.
+const LEADER_PAUSE: Duration = Duration::from_millis(25);
+/// If there is no room for answers, how long the pipeline waits before it checks again.
+const ROOM_PAUSE: Duration = Duration::from_millis(10);
+
+/// The operations that a pipeline needs from its node.
+pub(super) trait Routing: Send + Unpin + 'static {
+    /// Validates an operation that has just arrived, decides whether the caller may send it, and returns its shard.
+    fn check(&self, operation: &Operation) -> Result<u32, Failure>;
+    /// Returns the shard to which a checked operation belongs now.
+    fn route(&self, operation: &Operation) -> Result<u32, Failure>;
+    /// Returns the number of shards in the map that [`Routing::route`] uses.
+    fn shard_count(&self) -> u32;
+    /// Returns that map, once the node has one.
+    fn map(&self) -> Option<Arc<ShardMap>>;
+    /// Whether a shard without a leader may soon have one.
+    fn awaits_leader(&self, shard_id: u32) -> bool;
+    /// Whether there is room for more answers that wait for the client.
+    fn has_room(&self) -> bool;
+    /// Whether the caller has not used up its share of the node.
+    fn has_share(&self) -> bool {
+        true
+    }
+    /// Opens a pipeline to another node.
+    fn open(&self, leader: &Recipient, requests: mpsc::UnboundedReceiver<PipelineRequest>)
+    -> Opening<PipelineResponse>;
+}
+
+/// A request that has not been answered.
+#[derive(Debug)]
+pub(super) struct Pending {
+    number: u64,
+    /// The id that the client has chosen.
+    id: u64,
+    pub(super) shard_id: u32,
+    last_slot: u32,
+    kind: usize,
+    size: usize,
+    started: Instant,
+    access: Option<Access>,
+}
+
+/// A request to run on this node.
+pub(super) struct Job {
+    pub(super) pending: Pending,
+    /// Where the request must run to keep its order. `None` for a read that may overtake other requests. Such a read may also be forwarded.
+    pub(super) runner: Option<Runner>,
+    pub(super) operation: Operation,
+    pub(super) deadline: Instant,
+}
+
+impl Job {
+    /// Returns the request's name in spans.
+    pub(super) fn rpc(&self) -> &'static str {
+        METRICS[self.pending.kind].name()
+    }
+}
+
+/// The result of a job.
+pub(super) struct Outcome {
+    pub(super) pending: Pending,
+    pub(super) runner: Option<Runner>,
+    pub(super) result: Result<Response, Failure>,
+    /// The operation, if it may be tried again after this node has refused it.
+    pub(super) operation: Option<Operation>,
+}
+
+/// The limits of one pipeline.
+#[derive(Clone, Copy)]
+pub(super) struct Bounds {
+    pub(super) requests: usize,
+    pub(super) bytes: usize,
+    pub(super) deadline: Duration,
+    /// Whether requests may be sent to other nodes.
+    pub(super) may_relay: bool,
+}
+
+/// An open pipeline. `I` is the stream of requests. `R` starts a job, and returns its future `F`.
+pub(super) struct OpenPipeline<I, S, R, F> {
+    requests: I,
+    shards: S,
+    run: R,
+    bounds: Bounds,
+    stopping: BoxFuture<'static, ()>,
+    /// Why no more requests are read. `None` while the pipeline reads requests.
+    closed: Option<Closed>,
+    running: FuturesUnordered<F>,
+    /// The lanes by shard id. A list is sufficient, since the ids are small and dense.
+    lanes: Vec<Lane<(Pending, Operation)>>,
+    /// The map by which the requests in the lanes were routed.
+    map: Option<Arc<ShardMap>>,
+    /// Requests that wait until the lanes of the shards that were split are empty.
+    held: Vec<(Pending, Operation)>,
+    /// The number of shards in a newer map that another node has, and until when paused lanes wait for that map.
+    awaited_map: Option<(u32, Instant)>,
+    relays: HashMap<Recipient, Relay<(Pending, Operation)>>,
+    /// The shards whose lanes are paused until `pause` ends.
+    paused: Vec<u32>,
+    pause: Option<Pin<Box<Sleep>>>,
+    /// The pause before the pipeline checks again whether there is room for answers.
+    room_pause: Option<Pin<Box<Sleep>>>,
+    ready: VecDeque<PipelineResponse>,
+    /// Total size of the values in `ready`, in bytes.
+    ready_bytes: usize,
+    next_number: u64,
+    in_flight: usize,
+    in_flight_bytes: usize,
+}
+
+enum Closed {
+    /// The client has closed its stream of requests.
+    ByClient,
+    /// The stream ends with this failure.
+    With(Failure),
+    Answered,
+}
+
+impl<I, S, R, F> OpenPipeline<I, S, R, F>
+where
+    I: Stream<Item = Result<PipelineRequest, Failure>> + Unpin,
+    S: Routing,
+    R: Fn(Job) -> F,
+    F: Future<Output = Outcome>,
+{
+    pub(super) fn new(requests: I, shards: S, run: R, bounds: Bounds, stopping: BoxFuture<'static, ()>) -> Self {
+        OpenPipeline {
+            requests,
+            map: shards.map(),
+            held: Vec::new(),
+            awaited_map: None,
+            shards,
+            run,
+            bounds,
+            stopping,
+            closed: None,
+            running: FuturesUnordered::new(),
+            lanes: Vec::new(),
+            relays: HashMap::new(),
+            paused: Vec::new(),
+            pause: None,
+            room_pause: None,
+            ready: VecDeque::new(),
+            ready_bytes: 0,
+            next_number: 0,
+            in_flight: 0,
+            in_flight_bytes: 0,
+        }
+    }
+
+    /// Reads requests as long as there is room for them. Returns whether it has read any.
+    fn read(&mut self, context: &mut Context<'_>) -> bool {
+        if self.closed.is_none() && self.stopping.as_mut().poll(context).is_ready() {
+            self.closed = Some(Closed::With(Failure::new(Reason::ShuttingDown, "the node is stopping")));
+        }
+        let mut read = 0;
+        let mut now = None;
+        while self.closed.is_none()
+            && read < READ_AT_ONCE
+            && self.in_flight < self.bounds.requests
+            && self.in_flight_bytes < self.bounds.bytes
+            && self.waits_until(context, S::has_share)
+        {
+            match self.requests.poll_next_unpin(context) {
+                Poll::Pending => break,
+                Poll::Ready(Some(Ok(request))) => {
+                    read += 1;
+                    self.accept(request, *now.get_or_insert_with(Instant::now));
+                }
+                Poll::Ready(Some(Err(failure))) => self.closed = Some(Closed::With(failure)),
+                Poll::Ready(None) => self.closed = Some(Closed::ByClient),
+            }
+        }
+        read > 0
+    }
+
+    fn accept(&mut self, request: PipelineRequest, now: Instant) {
+        let number = self.next_number;
+        self.next_number += 1;
+        let routed = Operation::of(request.request).and_then(|operation| match self.shards.check(&operation) {
+            Ok(shard_id) => Ok((operation, shard_id)),
+            Err(failure) => {
+                METRICS[operation.kind()].record(failure.code().into(), Duration::ZERO);
+                Err(failure)
+            }
+        });
+        let (operation, shard_id) = match routed {
+            Ok(routed) => routed,
+            Err(failure) => {
+                let response = Some(response_of_failure(failure));
+                return self.ready.push_back(PipelineResponse { id: request.id, response });
+            }
+        };
+        let access = operation.access();
+        let (last_slot, kind, size) = (operation.last_slot(), operation.kind(), operation.size());
+        let pending = Pending { number, id: request.id, shard_id, last_slot, kind, size, started: now, access };
+        self.in_flight += 1;
+        self.in_flight_bytes += size;
+        self.dispatch(pending, operation);
+    }
+
+    fn lane(&mut self, shard_id: u32) -> &mut Lane<(Pending, Operation)> {
+        let index = shard_id as usize;
+        if self.lanes.len() <= index {
+            self.lanes.resize_with(index + 1, Lane::default);
+        }
+        &mut self.lanes[index]
+    }
+
+    /// Starts all requests in a shard's lane that need not wait.
+    fn advance(&mut self, shard_id: u32) {
+        while let Some(step) = self.lane(shard_id).next() {
+            match step {
+                Step::Run(runner, (pending, operation)) => self.run(Some(runner), pending, operation),
+                Step::Relay(_, (pending, operation)) if self.has_moved(&pending, &operation) => {
+                    self.hold(None, pending, operation)
+                }
+                Step::Relay(leader, (pending, operation)) => self.relay(leader, pending, operation),
+                Step::Overtaken(request) if self.has_moved(&request.0, &request.1) => self.held.push(request),
+                Step::Overtaken((pending, _)) => self.answer_overtaken(pending),
+            }
+        }
+    }
+
+    fn run(&mut self, runner: Option<Runner>, pending: Pending, operation: Operation) {
+        let deadline = pending.started + self.bounds.deadline;
+        self.running.push((self.run)(Job { pending, runner, operation, deadline }));
+    }
+
+    /// Returns whether a condition holds. If not, the stream is polled again after a pause.
+    fn waits_until(&mut self, context: &mut Context<'_>, holds: fn(&S) -> bool) -> bool {
+        while !holds(&self.shards) {
+            let pause = self.room_pause.get_or_insert_with(|| Box::pin(tokio::time::sleep(ROOM_PAUSE)));
+            if pause.as_mut().poll(context).is_pending() {
+                return false;
+            }
+            self.room_pause = None;
+        }
+        true
+    }
+
+    /// Collects the outcomes of requests that ran here. Returns whether there were any.
+    fn collect_local(&mut self, context: &mut Context<'_>) -> bool {
+        let mut progress = false;
+        // Once the limit is reached, the remaining reads are not polled. They hold no values in memory, since a read fetches its value only
+        // when it is polled.
+        while self.ready_bytes < READY_BYTES_MAX
+            && let Poll::Ready(Some(outcome)) = self.running.poll_next_unpin(context)
+        {
+            progress = true;
+            self.settle(outcome);
+        }
+        progress
+    }
+
+    fn settle(&mut self, outcome: Outcome) {
+        let Outcome { pending, runner, result, operation } = outcome;
+        let shard_id = pending.shard_id;
+        let (Some(runner), Some(access)) = (runner, pending.access) else {
+            return self.answer(pending, result.unwrap_or_else(response_of_failure));
+        };
+        let number = pending.number;
+        let response = match (result, operation) {
+            (Ok(response), _) => response,
+            (Err(Failure { reason: Reason::NoLeader | Reason::NotLeader, .. }), Some(operation))
+                if self.has_moved(&pending, &operation) =>
+            {
+                self.hold(Some(runner), pending, operation);
+                return self.advance(shard_id);
+            }
+            (Err(failure), Some(operation)) if self.may_try_again(&failure, &pending) => {
+                let leader = leader_of(&failure);
+                let leaderless = leader.is_none();
+                match self.lane(shard_id).refused(runner, number, access, (pending, operation), leader) {
+                    Err((pending, _)) => self.answer(pending, response_of_failure(failure)),
+                    Ok(()) if leaderless => self.pause(shard_id),
+                    Ok(()) => {}
+                }
+                return self.advance(shard_id);
+            }
+            (Err(failure), _) => response_of_failure(failure),
+        };
+        self.conclude(Some(runner), pending, response);
+        self.advance(shard_id);
+    }
+
+    /// Takes a request out of its lane, and answers it. It has no `runner` if it was relayed.
+    fn conclude(&mut self, runner: Option<Runner>, pending: Pending, response: Response) {
+        let never_ran = [Reason::CrossShard, Reason::MailboxFull, Reason::DeadlineExceeded, Reason::QuotaExceeded];
+        let lane = self.lane(pending.shard_id);
+        match runner {
+            // Such a request overtakes no other.
+            _ if is_refusal(&response) || has_reason(&response, &never_ran) => lane.withdraw(runner),
+            Some(runner) => lane.answered(runner, pending.number, pending.last_slot),
+            None => lane.relay_answered(pending.number, pending.last_slot),
+        }
+        self.answer(pending, response);
+    }
+
+    /// Whether a request that failed here may succeed on the shard's leader, either now or after an election.
+    fn may_try_again(&self, failure: &Failure, pending: &Pending) -> bool {
+        match failure.reason {
+            Reason::NotLeader => self.bounds.may_relay && leader_of(failure).is_some(),
+            Reason::NoLeader => self.may_wait(pending),
+            _ => false,
+        }
+    }
+
+    fn may_wait(&self, pending: &Pending) -> bool {
+        pending.started.elapsed() + LEADER_PAUSE < self.bounds.deadline && self.shards.awaits_leader(pending.shard_id)
+    }
+
+    fn pause(&mut self, shard_id: u32) {
+        if !self.paused.contains(&shard_id) {
+            self.paused.push(shard_id);
+        }
+        self.pause.get_or_insert_with(|| Box::pin(tokio::time::sleep(LEADER_PAUSE)));
+    }
+
+    /// Resumes the paused lanes if their pause is over. Returns whether it was.
+    fn end_pause(&mut self, context: &mut Context<'_>) -> bool {
+        let Some(pause) = &mut self.pause else { return false };
+        if pause.as_mut().poll(context).is_pending() {
+            return false;
+        }
+        self.pause = None;
+        for shard_id in std::mem::take(&mut self.paused) {
+            if self.awaits_map() {
+                self.pause(shard_id);
+                continue;
+            }
+            self.lane(shard_id).resume();
+            self.advance(shard_id);
+        }
+        true
+    }
+
+    fn answer(&mut self, pending: Pending, mut response: Response) {
+        self.add_shard_count(&mut response);
+        let code = match &response {
+            Response::Failure(failure) => failure.code,
+            _ => 0,
+        };
+        METRICS[pending.kind].record(code, pending.started.elapsed());
+        self.in_flight -= 1;
+        self.in_flight_bytes -= pending.size;
+        self.ready_bytes += value_bytes(&response);
+        self.ready.push_back(PipelineResponse { id: pending.id, response: Some(response) });
+    }
+}
+
+/// Returns the size of the value that was read; 0 if the request was not a read.
+fn value_bytes(response: &Response) -> usize {
+    if let Response::Get(found) = response { found.value.len() } else { 0 }
+}
+
+impl<I, S, R, F> Stream for OpenPipeline<I, S, R, F>
+where
+    I: Stream<Item = Result<PipelineRequest, Failure>> + Unpin,
+    S: Routing,
+    R: Fn(Job) -> F + Unpin,
+    F: Future<Output = Outcome>,
+{
+    type Item = Result<PipelineResponse, Failure>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = self.get_mut();
+        loop {
+            if let Some(response) = this.ready.pop_front() {
+                this.ready_bytes -= response.response.as_ref().map_or(0, value_bytes);
+                return Poll::Ready(Some(Ok(response)));
+            }
+            let mut progress =
+                this.waits_until(context, S::has_room) && (this.collect_local(context) | this.collect_relayed(context));
+            progress |= this.end_pause(context) | this.release_held();
+            // Send the answers before reading more requests.
+            if this.ready.is_empty() {
+                progress |= this.read(context);
+            }
+            if progress || !this.ready.is_empty() {
+                continue;
+            }
+            if this.in_flight > 0 || this.closed.is_none() {
+                return Poll::Pending;
+            }
+            return Poll::Ready(match this.closed.replace(Closed::Answered) {
+                Some(Closed::With(failure)) => Some(Err(failure)),
+                _ => None,
+            });
+        }
+    }
+}
+
+/// Returns the leader if the failure names it.
+fn leader_of(failure: &Failure) -> Option<Recipient> {
+    if failure.reason != Reason::NotLeader {
+        return None;
+    }
+    Recipient::leader_in(failure)
+}
+
+fn is_refusal(response: &Response) -> bool {
+    has_reason(response, &[Reason::NotLeader, Reason::NoLeader, Reason::ShuttingDown])
+}
+
+fn has_reason(response: &Response, reasons: &[Reason]) -> bool {
+    matches!(response, Response::Failure(failure) if reasons.iter().any(|reason| reason.as_str() == failure.reason))
+}

@@ -1,0 +1,286 @@
+//! Checks a configuration. Each error names the setting that is wrong.
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+
+use cirrus_proto::SHARDS_MAX;
+use figment::value::Value;
+use serde::Serialize;
+use tracing_subscriber::EnvFilter;
+
+use crate::config::{ConfigError, ServerConfig};
+
+/// Maximum size of a client's message. It is far above the limits on keys and values. A value that is too large therefore reaches
+/// validation, whose error names the exceeded limit.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Maximum number of worker threads. Hardly any machine has more processors.
+const WORKER_THREADS_MAX: usize = 1024;
+/// Maximum time for polling, in microseconds. A thread that waits longer for work can afford a normal wake-up.
+const IDLE_POLL_MAX_US: u64 = 10_000;
+
+/// Maximum number of nodes that create a cluster together. There is a limit because each of them must reach all others at the same time.
+const EXPECTED_MAX: u32 = 100;
+
+/// Maximum for sizes in MiB: a terabyte. A larger number must be a mistake.
+const MIB_MAX: usize = 1 << 20;
+
+/// Maximum for `suspend_after_kills`. There is a limit because each killed call blocks a shard for as long as a call may take.
+const SUSPEND_AFTER_KILLS_MAX: u32 = 1000;
+
+/// Maximum for `log_lines_kept`. Each line may be a few kibibytes long, and a client gets the lines from all nodes.
+const LOG_LINES_KEPT_MAX: usize = 10_000;
+
+/// Maximum for `query_streams`. There is a limit because each stream needs one of tokio's 512 blocking threads.
+const SQL_QUERY_STREAMS_MAX: usize = 256;
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// Checks everything that the types of the fields do not guarantee.
+pub(crate) fn validate(config: &ServerConfig) -> Result<(), ConfigError> {
+    require(config.node_id != Some(0), "node_id", "node ids count from 1")?;
+    founding(config)?;
+    require((1..=SHARDS_MAX).contains(&config.shards), "shards", format!("must be 1 to {SHARDS_MAX}"))?;
+    let threads = format!("must be 0 to {WORKER_THREADS_MAX}");
+    require(config.worker_threads <= WORKER_THREADS_MAX, "worker_threads", threads)?;
+    let idle_poll = format!("must be 0 to {IDLE_POLL_MAX_US}, not {}", config.idle_poll_us);
+    require(config.idle_poll_us <= IDLE_POLL_MAX_US, "idle_poll_us", idle_poll)?;
+    require(!config.data_dir.as_os_str().is_empty(), "data_dir", "must not be empty")?;
+    cirrus_cluster::check_zone(&config.zone).map_err(|problem| invalid("zone", problem))?;
+    addresses(config)?;
+    security(config)?;
+    replication(config)?;
+    limits(config)?;
+    procedures(config)?;
+    sql(config)?;
+    for (field, mib) in [
+        ("storage.block_cache_mib", config.storage.block_cache_mib),
+        ("storage.write_buffer_mib", config.storage.write_buffer_mib),
+        ("storage.state_buffer_mib", config.storage.state_buffer_mib),
+        ("storage.disk_reserve_mib", config.storage.disk_reserve_mib),
+    ] {
+        require((1..=MIB_MAX).contains(&mib), field, format!("must be 1 to {MIB_MAX}"))?;
+    }
+    match EnvFilter::try_new(&config.log.filter) {
+        Ok(_) => Ok(()),
+        Err(error) => Err(invalid("log.filter", error.to_string())),
+    }
+}
+
+fn addresses(config: &ServerConfig) -> Result<(), ConfigError> {
+    let (listen_host, _) = host_and_port("listen", &config.listen)?;
+    host_and_port("http_listen", &config.http_listen)?;
+    for address in &config.join {
+        reachable("join", address)?;
+    }
+    if !config.traces.collector.is_empty() {
+        reachable("traces.collector", &config.traces.collector)?;
+    }
+    for host in &config.http_hosts {
+        let problem = format!("{host:?} is not the name of a host; leave out the port");
+        require(!host.contains([':', '/']), "http_hosts", problem)?;
+    }
+    match &config.advertise {
+        Some(address) => reachable("advertise", address)?,
+        None if is_unspecified(listen_host) => {
+            let problem = format!("must be set: others cannot reach this node at {}", config.listen);
+            return Err(invalid("advertise", problem));
+        }
+        None => {}
+    }
+    match &config.http_advertise {
+        Some(address) => reachable("http_advertise", address),
+        None => Ok(()),
+    }
+}
+
+fn founding(config: &ServerConfig) -> Result<(), ConfigError> {
+    let (expected, named) = (config.expect, config.join.len());
+    require(
+        config.node_id.is_some() || (expected == 0 && named == 0),
+        "node_id",
+        "must be set if the node creates a cluster with others, or joins one",
+    )?;
+    require(
+        expected <= EXPECTED_MAX,
+        "expect",
+        format!("{expected} is above {EXPECTED_MAX}; further nodes may join later"),
+    )?;
+    // `join` need not include the node itself.
+    require(
+        expected <= 1 || expected as usize <= named + 1,
+        "expect",
+        format!("{expected} nodes are to create a cluster, but join names {named}: name all of them"),
+    )
+}
+
+fn security(config: &ServerConfig) -> Result<(), ConfigError> {
+    let (lifetime_ms, most) = (config.tls.certificate_lifetime_ms, 3650 * DAY_MS);
+    let problem = format!("must be 0, or 3000 to {most}, not {lifetime_ms}");
+    require(lifetime_ms == 0 || (3000..=most).contains(&lifetime_ms), "tls.certificate_lifetime_ms", problem)?;
+    require(
+        (1000..=10 * most).contains(&config.audit.keep_ms),
+        "audit.keep_ms",
+        format!("must be 1000 to {}", 10 * most),
+    )?;
+    require(
+        (1..=MIB_MAX as u64).contains(&config.audit.keep_mib),
+        "audit.keep_mib",
+        format!("must be 1 to {MIB_MAX}"),
+    )?;
+    let jwt = &config.jwt;
+    let named = [("jwt.keys", &jwt.keys), ("jwt.issuer", &jwt.issuer), ("jwt.audience", &jwt.audience)];
+    if named.iter().any(|(_, value)| !value.is_empty()) {
+        named
+            .iter()
+            .try_for_each(|(field, value)| require(!value.is_empty(), field, "must be set for an identity provider"))?;
+        require(
+            !jwt.keys.contains("://") || jwt.keys.starts_with("https://"),
+            "jwt.keys",
+            "must be a file, or begin with https://",
+        )?;
+    }
+    let [key_dir, key_command, key_ring] =
+        [&config.encryption.key_dir, &config.encryption.key_command, &config.encryption.key_ring]
+            .map(|path| std::path::absolute(path).ok());
+    require(
+        key_dir.is_none() || key_command.is_none(),
+        "encryption.key_command",
+        "cannot be set together with key_dir",
+    )?;
+    require(
+        key_ring.is_none() || key_dir.is_some() || key_command.is_some(),
+        "encryption.key_ring",
+        "needs key_dir or key_command",
+    )?;
+    let is_inside =
+        key_dir.zip(std::path::absolute(&config.data_dir).ok()).is_some_and(|(keys, data)| keys.starts_with(data));
+    require(
+        !is_inside,
+        "encryption.key_dir",
+        "must be outside the data directory, or every copy of that would have the key",
+    )
+}
+
+fn replication(config: &ServerConfig) -> Result<(), ConfigError> {
+    let timing = &config.replication;
+    require(timing.heartbeat_ms >= 1, "replication.heartbeat_ms", "must be at least 1")?;
+    // If the election timeout were shorter than two heartbeat intervals, a single late heartbeat would depose a healthy leader.
+    require(
+        timing.election_min_ms >= 2 * timing.heartbeat_ms,
+        "replication.election_min_ms",
+        format!("{} is below twice heartbeat_ms ({})", timing.election_min_ms, timing.heartbeat_ms),
+    )?;
+    require(
+        timing.election_max_ms > timing.election_min_ms,
+        "replication.election_max_ms",
+        format!("{} is not above election_min_ms ({})", timing.election_max_ms, timing.election_min_ms),
+    )?;
+    require(timing.snapshot_log_entries >= 1, "replication.snapshot_log_entries", "must be at least 1")?;
+    for (field, mib) in [
+        ("replication.snapshot_log_mib", timing.snapshot_log_mib),
+        ("replication.keep_log_mib", timing.keep_log_mib),
+        ("replication.catch_up_log_mib", timing.catch_up_log_mib),
+        ("replication.node_log_mib", timing.node_log_mib),
+    ] {
+        require((1..=MIB_MAX as u64).contains(&mib), field, format!("must be 1 to {MIB_MAX}, not {mib}"))?;
+    }
+    let (most, least) = (timing.catch_up_log_mib, timing.snapshot_log_mib.saturating_add(timing.keep_log_mib));
+    require(
+        most >= least,
+        "replication.catch_up_log_mib",
+        format!("{most} is below snapshot_log_mib and keep_log_mib together ({least})"),
+    )
+}
+
+fn limits(config: &ServerConfig) -> Result<(), ConfigError> {
+    let limits = &config.limits;
+    at_least_one("limits", limits)?;
+    // Each of these limits may be at most half the maximum size of a message. The other half leaves room for further fields. It also allows
+    // contents that are somewhat too large to arrive, so that the error can name the exceeded limit.
+    let carried: &[(&'static str, usize)] = &[
+        ("limits.value_bytes", limits.value_bytes),
+        ("limits.write_set_bytes", limits.write_set_bytes),
+        ("limits.library_bytes", limits.library_bytes),
+        ("limits.scan_page_bytes", limits.scan_page_bytes),
+        ("limits.call_reply_bytes", limits.call_reply_bytes),
+    ];
+    for (field, value) in carried {
+        let most = MESSAGE_BYTES_MAX / 2;
+        require(*value <= most, field, format!("{value} is above {most}, half the largest message"))?;
+    }
+    let (arriving, largest) = (limits.request_bytes, MESSAGE_BYTES_MAX.max(config.sql.http_body_bytes));
+    let problem = format!("{arriving} is below {largest}, the largest request");
+    require(arriving >= largest, "limits.request_bytes", problem)?;
+    require(
+        limits.deadline_max_ms >= limits.deadline_default_ms,
+        "limits.deadline_max_ms",
+        format!("{} is below deadline_default_ms ({})", limits.deadline_max_ms, limits.deadline_default_ms),
+    )
+}
+
+fn procedures(config: &ServerConfig) -> Result<(), ConfigError> {
+    let procedures = &config.procedures;
+    let (field, most) = ("procedures.suspend_after_kills", SUSPEND_AFTER_KILLS_MAX);
+    require(procedures.suspend_after_kills <= most, field, format!("must be 0 to {most}"))?;
+    require(procedures.suspend_window_ms >= 1, "procedures.suspend_window_ms", "must be at least 1")?;
+    require(procedures.suspend_ms >= 1, "procedures.suspend_ms", "must be at least 1")?;
+    let (longest, first) = (procedures.suspend_max_ms, procedures.suspend_ms);
+    let problem = format!("{longest} is below suspend_ms ({first})");
+    require(longest >= first, "procedures.suspend_max_ms", problem)?;
+    let (kept, most) = (procedures.log_lines_kept, LOG_LINES_KEPT_MAX);
+    require(kept <= most, "procedures.log_lines_kept", format!("must be 0 to {most}"))?;
+    require(procedures.log_lines_per_second >= 1, "procedures.log_lines_per_second", "must be at least 1")?;
+    require(longest <= DAY_MS, "procedures.suspend_max_ms", format!("{longest} is above {DAY_MS}, a day"))
+}
+
+fn sql(config: &ServerConfig) -> Result<(), ConfigError> {
+    at_least_one("sql", &config.sql)?;
+    let page_bytes = config.sql.page_bytes;
+    require(
+        page_bytes.is_power_of_two() && (512..=65_536).contains(&page_bytes),
+        "sql.page_bytes",
+        format!("{page_bytes} is not a power of two from 512 to 65536"),
+    )?;
+    let (streams, most) = (config.sql.query_streams, SQL_QUERY_STREAMS_MAX);
+    require(streams <= most, "sql.query_streams", format!("{streams} is above {most}"))?;
+    let (reply_bytes, most) = (config.sql.reply_bytes, MESSAGE_BYTES_MAX / 2);
+    let problem = format!("{reply_bytes} is above {most}, half the largest message");
+    require(reply_bytes <= most, "sql.reply_bytes", problem)
+}
+
+/// Checks that every number in a section is above 0.
+fn at_least_one(section: &str, values: &impl Serialize) -> Result<(), ConfigError> {
+    let values = Value::serialize(values).expect("a section is a dictionary of plain values");
+    let zero = values.as_dict().into_iter().flatten().find(|(_, value)| value.to_u128() == Some(0));
+    match zero {
+        Some((key, _)) => Err(invalid(format!("{section}.{key}"), "must be at least 1")),
+        None => Ok(()),
+    }
+}
+
+/// Splits "host:port". An IPv6 address must be in brackets.
+fn host_and_port<'a>(field: &'static str, address: &'a str) -> Result<(&'a str, u16), ConfigError> {
+    let parts = address.rsplit_once(':').and_then(|(host, port)| {
+        let host = host.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')).unwrap_or(host);
+        Some((host, port.parse::<u16>().ok()?)).filter(|(host, _)| !host.is_empty() && !host.contains('/'))
+    });
+    parts.ok_or_else(|| invalid(field, format!("{address:?} is not host:port")))
+}
+
+/// Checks that other nodes and clients can connect to an address.
+fn reachable(field: &'static str, address: &str) -> Result<(), ConfigError> {
+    let (host, port) = host_and_port(field, address)?;
+    require(port != 0 && !is_unspecified(host), field, format!("others cannot connect to {address}"))
+}
+
+/// Whether a host stands for every address of the machine, such as 0.0.0.0.
+pub(crate) fn is_unspecified(host: &str) -> bool {
+    host.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified())
+}
+
+fn require(holds: bool, field: &'static str, problem: impl Into<String>) -> Result<(), ConfigError> {
+    if holds { Ok(()) } else { Err(invalid(field, problem)) }
+}
+
+fn invalid(field: impl Into<Cow<'static, str>>, problem: impl Into<String>) -> ConfigError {
+    ConfigError::Invalid { field: field.into(), problem: problem.into() }
+}

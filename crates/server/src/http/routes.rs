@@ -1,0 +1,56 @@
+//! A router that can list its routes, so that a test finds every one of them.
+
+use axum::Router;
+use axum::handler::Handler;
+use axum::middleware::from_fn;
+use axum::routing::{self, MethodRouter};
+
+use super::conditions::untagged;
+
+/// Routes whose handlers get the state `S`.
+pub(crate) struct Routes<S> {
+    router: Router<S>,
+    listed: Vec<(&'static str, &'static str)>,
+}
+
+impl<S: Clone + Send + Sync + 'static> Routes<S> {
+    pub(crate) fn new() -> Self {
+        Routes { router: Router::new(), listed: Vec::new() }
+    }
+
+    fn add(mut self, method: &'static str, path: &'static str, handler: MethodRouter<S>) -> Self {
+        self.listed.push((method, path));
+        Routes { router: self.router.route(path, handler), listed: self.listed }
+    }
+
+    /// The handler also answers HEAD.
+    pub(crate) fn get<T: 'static>(self, path: &'static str, handler: impl Handler<T, S>) -> Self {
+        self.add("GET", path, routing::get(handler))
+    }
+
+    /// Like [`Routes::get`], for an answer that has no entity tag.
+    pub(crate) fn get_untagged<T: 'static>(self, path: &'static str, handler: impl Handler<T, S>) -> Self {
+        self.add("GET", path, routing::get(handler).route_layer(from_fn(untagged)))
+    }
+
+    pub(crate) fn put<T: 'static>(self, path: &'static str, handler: impl Handler<T, S>) -> Self {
+        self.add("PUT", path, routing::put(handler))
+    }
+
+    pub(crate) fn post<T: 'static>(self, path: &'static str, handler: impl Handler<T, S>) -> Self {
+        self.add("POST", path, routing::post(handler))
+    }
+
+    pub(crate) fn delete<T: 'static>(self, path: &'static str, handler: impl Handler<T, S>) -> Self {
+        self.add("DELETE", path, routing::delete(handler))
+    }
+
+    /// Returns the method and the path of each route.
+    pub(crate) fn list(self) -> Vec<(&'static str, &'static str)> {
+        self.listed
+    }
+
+    pub(crate) fn into_router(self) -> Router<S> {
+        self.router
+    }
+}

@@ -1,0 +1,7 @@
+//! The life of a node: its certificate before the start, its readiness, and the steps in which it stops.
+
+pub(crate) mod certificate;
+pub(crate) mod readiness;
+pub(crate) mod running;
+pub(crate) mod stop;
+pub(crate) mod supervisor;

@@ -1,0 +1,52 @@
+//! Reports the node's state to the process manager that started it. As in systemd's protocol, the messages go to the socket that the
+//! environment variable `NOTIFY_SOCKET` names. Without this variable, nothing is sent.
+
+use sd_notify::NotifyState;
+use tokio::sync::watch;
+
+use super::readiness::State;
+
+/// Reports that the node has started: its storage is open, and it listens. This report must not wait until the node is ready to serve
+/// requests. That may depend on other nodes, and systemd stops services that take too long to start.
+pub(crate) fn started() {
+    tell(&[NotifyState::Ready]);
+}
+
+/// Reports every change of the node's state, as the text that `systemctl status` shows.
+pub(crate) async fn follow(mut state: watch::Receiver<State>) {
+    loop {
+        let seen = state.borrow_and_update().clone();
+        let text = status_line(&seen);
+        let status = NotifyState::Status(&text);
+        match seen {
+            State::Stopping => tell(&[NotifyState::Stopping, status]),
+            _ => tell(&[status]),
+        }
+        if state.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Returns the state in one line. A second line would be read as another message.
+fn status_line(state: &State) -> String {
+    state.not_ready().unwrap_or_else(|| "ready".to_owned()).replace(['\n', '\r'], " ")
+}
+
+fn tell(news: &[NotifyState<'_>]) {
+    if let Err(error) = sd_notify::notify(news) {
+        tracing::warn!(%error, "the process manager did not get the node's state (NOTIFY_SOCKET)");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reason_with_lines_is_one_message() {
+        let state = State::NotReady("node 2 says: no\nREADY=1".to_owned());
+        assert_eq!(status_line(&state), "not ready: node 2 says: no READY=1");
+        assert_eq!(status_line(&State::Ready), "ready");
+    }
+}

@@ -1,0 +1,85 @@
+//! Opens streams on the leaders of shards, for the frontend.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_cluster::Router;
+use cirrus_frontend::{BrokenStream, Forwarder, Opening};
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::v1;
+use cirrus_proto::v1::key_value_client::KeyValueClient;
+use cirrus_proto::v1::sql_client::SqlClient;
+use cirrus_replication::{NodeChannels, Recipient, Replication, Windows};
+use futures::{StreamExt as _, TryStreamExt as _};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Response, Status, Streaming};
+
+use crate::config::validation::MESSAGE_BYTES_MAX;
+
+const PIPELINE_WINDOWS: Windows = Windows { stream_bytes: 1024 * 1024, connection_bytes: 4 * 1024 * 1024 };
+
+pub(crate) struct GrpcForwarder {
+    router: Arc<Router>,
+    pipelines: NodeChannels,
+    slow_streams: NodeChannels,
+}
+
+impl GrpcForwarder {
+    /// At most `slow_streams` exports and queries are open at a time. None of them may hold up another.
+    pub(crate) fn new(replication: &Replication, router: &Arc<Router>, slow_streams: usize) -> GrpcForwarder {
+        GrpcForwarder {
+            router: router.clone(),
+            pipelines: replication.channels(PIPELINE_WINDOWS),
+            slow_streams: replication.channels(Windows::for_slow_streams(slow_streams)),
+        }
+    }
+}
+
+fn opening<M: 'static>(
+    call: impl Future<Output = Result<Response<Streaming<M>>, Status>> + Send + 'static,
+) -> Opening<M> {
+    let broken =
+        |status: Status| BrokenStream { failure: Failure::from_status(&status), message: status.message().to_owned() };
+    Box::pin(async move { Ok(call.await.map_err(broken)?.into_inner().map_err(broken).boxed()) })
+}
+
+impl Forwarder for GrpcForwarder {
+    fn pipeline(
+        &self,
+        to: &Recipient,
+        caller: &Caller,
+        requests: mpsc::UnboundedReceiver<v1::PipelineRequest>,
+    ) -> Opening<v1::PipelineResponse> {
+        let mut leader = KeyValueClient::new(self.pipelines.to(to)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let request = self.router.forwarded(caller, UnboundedReceiverStream::new(requests));
+        opening(async move { leader.pipeline(request).await })
+    }
+
+    fn export(
+        &self,
+        to: &Recipient,
+        caller: &Caller,
+        request: v1::SqlExportRequest,
+        timeout: Duration,
+    ) -> Opening<v1::SqlExportResponse> {
+        let (mut leader, mut request) =
+            (SqlClient::new(self.slow_streams.to(to)), self.router.forwarded(caller, request));
+        request.set_timeout(timeout);
+        opening(async move { leader.export(request).await })
+    }
+
+    fn query_stream(
+        &self,
+        to: &Recipient,
+        caller: &Caller,
+        request: v1::SqlQueryStreamRequest,
+        timeout: Duration,
+    ) -> Opening<v1::SqlQueryStreamResponse> {
+        let (mut leader, mut request) =
+            (SqlClient::new(self.slow_streams.to(to)), self.router.forwarded(caller, request));
+        request.set_timeout(timeout);
+        opening(async move { leader.query_stream(request).await })
+    }
+}

@@ -1,0 +1,48 @@
+//! What the nodes of a cluster say to each other. The frontend has checked that the sender is a node. A forwarded command carries its
+//! caller, and its shard decides again.
+
+mod forwarder;
+mod service;
+mod transit;
+
+use std::sync::Arc;
+
+use cirrus_frontend::{Frontend, Peer};
+use cirrus_replication::Replication;
+use http::HeaderMap;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+pub(crate) use self::forwarder::GrpcForwarder;
+pub(crate) use self::service::service;
+pub(crate) use self::transit::Transit;
+use crate::listener::{HeaderCredentials, Opened};
+
+/// Serves links, the connections on which other nodes send Raft messages. Dropping the future closes them.
+pub(crate) async fn serve_links(
+    replication: Arc<Replication>,
+    frontend: Arc<Frontend>,
+    mut accepted: mpsc::Receiver<Opened>,
+) {
+    let is_peer = |link: &Opened| {
+        frontend
+            .authenticate_peer(
+                &HeaderCredentials(&HeaderMap::new(), Some(&link.state)),
+                Peer::MemberOrRemoved,
+                "a link",
+            )
+            .is_ok()
+    };
+    let mut open = JoinSet::new();
+    loop {
+        tokio::select! {
+            Some(link) = accepted.recv() => if is_peer(&link) {
+                let certified_id = link.state.certificate().and_then(|certificate| certificate.node_id());
+                open.spawn(replication.serve_link(link, certified_id));
+            },
+            Some(_) = open.join_next() => {}
+            // The listener and all links are closed.
+            else => return,
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Implements the service `Node`, for requests between nodes. Snapshots are passed to the replication crate unchanged. Commands and queries
+//! run on this node or fail. They are never forwarded, since the sender has already chosen this node.
+
+use std::sync::Arc;
+
+use cirrus_frontend::trace::{self, TraceParent};
+use cirrus_frontend::{Deadlines, MethodMetrics};
+use cirrus_node::ClusterNode;
+use cirrus_proto::internal::v1::node_server::{Node, NodeServer};
+use cirrus_proto::internal::v1::{
+    DescribeReplicaRequest, DescribeReplicaResponse, ExecuteRequest, ExecuteResponse, FollowLocalLogsResponse,
+    GreetRequest, GreetResponse, Greeting, HashReplicaRequest, HashReplicaResponse, InstallSnapshotResponse,
+    JoinRequest, JoinResponse, SnapshotChunk, execute_request, execute_response,
+};
+use cirrus_proto::v1::FollowLogsRequest;
+use cirrus_proto::{Failure, Reason};
+use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
+use prost::Message as _;
+use tonic::service::Routes;
+use tonic::{Request, Response, Status, Streaming};
+use tracing::Instrument as _;
+
+use crate::grpc::timeout;
+use crate::listener::RequestInfo;
+
+static EXECUTE: MethodMetrics = MethodMetrics::new("Node/Execute");
+static JOIN: MethodMetrics = MethodMetrics::new("Node/Join");
+static HASH_REPLICA: MethodMetrics = MethodMetrics::new("Node/HashReplica");
+
+/// Returns the service for other nodes.
+pub(crate) fn service(node: &Arc<ClusterNode>, deadlines: Deadlines) -> Routes {
+    let service = NodeServer::new(NodeService { node: node.clone(), deadlines });
+    Routes::new(service.max_decoding_message_size(cirrus_replication::MESSAGE_BYTES_MAX))
+}
+
+struct NodeService {
+    node: Arc<ClusterNode>,
+    deadlines: Deadlines,
+}
+
+impl NodeService {
+    async fn run(
+        &self,
+        request: Request<ExecuteRequest>,
+        started: tokio::time::Instant,
+    ) -> Result<ExecuteResponse, Failure> {
+        let (metadata, extensions, ExecuteRequest { shard_id, kind }) = request.into_parts();
+        let deadline = self.deadlines.deadline(started, timeout::of(&metadata)?);
+        let node = &self.node;
+        let (kind, applied_index) = match kind {
+            Some(execute_request::Kind::Command(command)) => {
+                // The sender has validated the command with its own limits, but this node's limits may be different.
+                cirrus_engine::validate(&command, &self.node.cluster().limits())?;
+                node.forwarded_commands().check_forwarded(shard_id, &command).await?;
+                let executed = node.router().command(shard_id, command, deadline, false).await?.value;
+                (execute_response::Kind::Reply(executed.reply), executed.applied_index)
+            }
+            Some(execute_request::Kind::Query(query)) => {
+                let mut routed = node.router().query(shard_id, &query, deadline, false).await?;
+                let origin = extensions.get::<RequestInfo>().and_then(RequestInfo::origin);
+                if let Some(origin) = origin.filter(|origin| origin.lacks_room_for(|| routed.value.encoded_len())) {
+                    drop(routed);
+                    // Boxed, since the future of every forwarded request would otherwise be larger.
+                    let _room = Box::pin(origin.room_by(deadline)).await?;
+                    routed = Box::pin(node.router().query(shard_id, &query, deadline, false)).await?;
+                }
+                (execute_response::Kind::Result(routed.value), 0)
+            }
+            Some(execute_request::Kind::ListRunningCalls(_)) => {
+                (execute_response::Kind::ListRunningCalls(node.calls().local_running_calls()), 0)
+            }
+            Some(execute_request::Kind::KillCall(request)) => {
+                (execute_response::Kind::KillCall(node.calls().kill_call(request, deadline, false).await?), 0)
+            }
+            Some(execute_request::Kind::History(request)) => {
+                // Boxed, since the future of every forwarded request would otherwise be as large as this one.
+                (
+                    execute_response::Kind::History(
+                        Box::pin(node.reader().answer_history(shard_id, request, deadline)).await?,
+                    ),
+                    0,
+                )
+            }
+            Some(execute_request::Kind::Recovery(request)) => (
+                execute_response::Kind::Recovery(
+                    Box::pin(node.recovery_peers().answer_recovery(shard_id, request, deadline)).await?,
+                ),
+                0,
+            ),
+            Some(execute_request::Kind::Archiving(request)) => {
+                (execute_response::Kind::Archiving(node.archivers().describe_archiving(request)), 0)
+            }
+            Some(execute_request::Kind::Security(request)) => (
+                execute_response::Kind::Security(
+                    Box::pin(node.security().peers().answer_security(request, deadline)).await?,
+                ),
+                0,
+            ),
+            None => return Err(Failure::invalid_field("kind", "one must be set")),
+        };
+        Ok(ExecuteResponse { kind: Some(kind), applied_index })
+    }
+}
+
+/// Returns the id in the certificate of a request's sender, if it has shown that of a node.
+fn certified_node(extensions: &http::Extensions) -> Option<u64> {
+    extensions.get::<RequestInfo>()?.connection.as_ref()?.certificate()?.node_id()
+}
+
+/// Checks that a node with a certificate greets as itself.
+fn check_sender(extensions: &http::Extensions, greeting: Option<&Greeting>) -> Result<(), Failure> {
+    let stated_id = greeting.and_then(|greeting| greeting.node.as_ref()).map_or(0, |node| node.node_id);
+    match certified_node(extensions).filter(|certified_id| *certified_id != stated_id) {
+        None => Ok(()),
+        Some(id) => Err(Failure::new(
+            Reason::PermissionDenied,
+            format!("node {stated_id} greets with the certificate of node {id}"),
+        )),
+    }
+}
+
+#[tonic::async_trait]
+impl Node for NodeService {
+    type FollowLocalLogsStream = BoxStream<'static, Result<FollowLocalLogsResponse, Status>>;
+
+    async fn follow_local_logs(
+        &self,
+        request: Request<FollowLogsRequest>,
+    ) -> Result<Response<Self::FollowLocalLogsStream>, Status> {
+        let messages = self.node.calls().follow_local_logs(&request.into_inner())?;
+        Ok(Response::new(messages.map_err(Status::from).boxed()))
+    }
+
+    async fn install_snapshot(
+        &self,
+        request: Request<Streaming<SnapshotChunk>>,
+    ) -> Result<Response<InstallSnapshotResponse>, Status> {
+        let certified_id = certified_node(request.extensions());
+        self.node.replication().serve_snapshot(request.into_inner(), certified_id).await.map(Response::new)
+    }
+
+    async fn execute(&self, request: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
+        let observation = EXECUTE.begin();
+        let span = trace::span(EXECUTE.name(), TraceParent::read(|name| request.metadata().get(name)?.to_str().ok()));
+        let outcome = self.run(request, observation.started()).instrument(span.clone()).await;
+        trace::record(&span, &outcome);
+        observation.answer(&outcome);
+        Ok(Response::new(outcome?))
+    }
+
+    async fn greet(&self, request: Request<GreetRequest>) -> Result<Response<GreetResponse>, Status> {
+        check_sender(request.extensions(), request.get_ref().from.as_ref())?;
+        Ok(Response::new(self.node.membership().greet(request.into_inner()).await?))
+    }
+
+    async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
+        check_sender(request.extensions(), request.get_ref().from.as_ref())?;
+        let observation = JOIN.begin();
+        let outcome = self.node.registrar().join(request.into_inner()).await;
+        observation.answer(&outcome);
+        Ok(Response::new(outcome?))
+    }
+
+    async fn describe_replica(
+        &self,
+        request: Request<DescribeReplicaRequest>,
+    ) -> Result<Response<DescribeReplicaResponse>, Status> {
+        Ok(Response::new(self.node.verifier().local_replica(request.into_inner().shard_id)))
+    }
+
+    // This node sets no deadline, since hashing takes as long as reading the whole replica. Hashing stops when the caller disconnects.
+    async fn hash_replica(
+        &self,
+        request: Request<HashReplicaRequest>,
+    ) -> Result<Response<HashReplicaResponse>, Status> {
+        let observation = HASH_REPLICA.begin();
+        let outcome = self.node.verifier().hash_replica(request.into_inner()).await;
+        observation.answer(&outcome);
+        Ok(Response::new(outcome?))
+    }
+}

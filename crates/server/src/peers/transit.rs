@@ -1,0 +1,68 @@
+//! Passes calls on between two nodes whose own link is broken. The bytes of a call and its answer flow through unread, so this works for
+//! streams, too.
+
+use std::sync::Arc;
+
+use cirrus_cluster::ClusterView;
+use cirrus_frontend::{Admission, Share};
+use cirrus_proto::{CLUSTER_METADATA, Failure, PASS_TO_METADATA, RECEIVER_METADATA, Reason};
+use cirrus_replication::{NodeChannels, Replication, Windows};
+use http::{HeaderMap, HeaderValue};
+use http_body_util::BodyExt as _;
+use tonic::Status;
+use tonic::body::Body;
+use tower_service::Service as _;
+
+/// Maximum number of calls that are passed on at the same time.
+const CALLS_MAX: usize = 1024;
+/// The methods whose receiver believes the certificate of the connection. Passed on, they would let the sender speak as this node.
+const ONLY_IN_PERSON: [&str; 3] = ["InstallSnapshot", "Greet", "Join"];
+
+/// The calls that this node passes on.
+pub(crate) struct Transit {
+    cluster: Arc<ClusterView>,
+    channels: NodeChannels,
+    admission: Admission,
+}
+
+impl Transit {
+    pub(crate) fn new(replication: &Replication, cluster: &Arc<ClusterView>) -> Arc<Transit> {
+        let channels = replication.channels(Windows::for_slow_streams(CALLS_MAX));
+        Arc::new(Transit {
+            cluster: cluster.clone(),
+            channels,
+            admission: Admission::new("calls in transit", CALLS_MAX),
+        })
+    }
+
+    /// Checks that a call from another node is meant for this one, and returns the node to which it should be passed on, if any.
+    pub(crate) fn next_node(&self, headers: &HeaderMap) -> Result<Option<HeaderValue>, Failure> {
+        let Some(receiver) = headers.get(RECEIVER_METADATA) else { return Ok(None) };
+        self.cluster.check_receiver(receiver.as_bytes(), headers.get(CLUSTER_METADATA).map(HeaderValue::as_bytes))?;
+        Ok(headers.get(PASS_TO_METADATA).cloned())
+    }
+
+    /// Sends a member's call to the node with the id `to`, and returns that node's answer.
+    pub(crate) async fn pass_on(
+        &self,
+        to: &HeaderValue,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, Failure> {
+        if let Some(method) = ONLY_IN_PERSON.iter().find(|method| request.uri().path().ends_with(**method)) {
+            return Err(Failure::new(Reason::PermissionDenied, format!("{method} is not passed on to other nodes")));
+        }
+        let node_id = to.to_str().ok().and_then(|id| id.parse().ok());
+        let node_id =
+            node_id.ok_or_else(|| Failure::invalid_field(PASS_TO_METADATA, format!("{to:?} is no node id")))?;
+        let (mut channel, permit) = (self.channels.straight_to(node_id)?, self.admission.admit(Share::NONE)?);
+        let broke_off = move |status: Status| format!("node {node_id} broke off: {}", status.message());
+        let answer = channel.call(request).await.map_err(|status| {
+            Failure::from_status(&status).unwrap_or_else(|| Failure::new(Reason::OutcomeUnknown, broke_off(status)))
+        })?;
+        // The answer's body keeps the permit until the stream ends. Its errors lose their causes, which HTTP/2 would pass on as if they
+        // concerned the caller's own connection.
+        let keep_permit = move |frame| (frame, &permit).0;
+        let without_cause = move |status| Status::internal(broke_off(status));
+        Ok(answer.map(|body| Body::new(body.map_frame(keep_permit).map_err(without_cause))))
+    }
+}

@@ -1,0 +1,118 @@
+//! Writes `tracing` events to standard error or a file, with a filter, as text or JSON.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, IsTerminal as _, Write};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::signal::unix::{SignalKind, signal};
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::prelude::*;
+
+use super::traces::Traces;
+use crate::config::{LogFormat, LogSection};
+use crate::error::ServeError;
+
+/// These modules log an error for every message that reaches a stopped group, which is normal while a node stops. If a group has failed,
+/// its supervisor logs the reason.
+const MUTED: &str = "openraft::raft::raft_inner=off,openraft::raft::stream_append=off";
+
+/// Where the log goes: to the open file, or else to standard error.
+struct Destination(Mutex<Option<File>>, Colours);
+
+/// Whether the log is coloured.
+type Colours = bool;
+
+/// Escapes the control characters in one event, so that a caller's text cannot forge a line or steer a terminal.
+fn on_one_line(event: &[u8], colours: Colours) -> Vec<u8> {
+    let (text, mut line) = (String::from_utf8_lossy(event), String::with_capacity(event.len()));
+    let body = text.strip_suffix('\n').unwrap_or(&text);
+    for (at, letter) in body.char_indices() {
+        let sets_colour = || {
+            body[at + 1..]
+                .strip_prefix('[')
+                .is_some_and(|rest| rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';').starts_with('m'))
+        };
+        match letter {
+            '\x1b' if colours && sets_colour() => line.push(letter),
+            '\n' => line.push_str("\\n"),
+            // This form is also valid in JSON.
+            _ if letter.is_control() => line.push_str(&format!("\\u{:04x}", letter as u32)),
+            _ => line.push(letter),
+        }
+    }
+    (line + "\n").into_bytes()
+}
+
+impl Write for &Destination {
+    /// `tracing` passes each event in one call.
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let bytes = &on_one_line(event, self.1);
+        match &mut *self.0.lock() {
+            // If the file's disk is full, the line should at least appear somewhere.
+            Some(file) => file.write_all(bytes).or_else(|_| io::stderr().write_all(bytes))?,
+            None => io::stderr().write_all(bytes)?,
+        }
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+// Simulated nodes do not set up a log.
+#[allow(clippy::disallowed_methods)]
+fn open(path: &str) -> Result<Option<File>, ServeError> {
+    let opened = (!path.is_empty()).then(|| OpenOptions::new().create(true).append(true).open(path));
+    opened.transpose().map_err(|error| ServeError::Log(format!("cannot open {path}: {error}")))
+}
+
+/// Sets up the process's log, unless it already has one, as in a test with several nodes. From now on, SIGHUP no longer ends the process.
+/// Returns the task that reopens the file on this signal.
+pub(crate) fn initialise(
+    section: &LogSection,
+    traces: Option<&Traces>,
+) -> Result<impl Future<Output = ()> + use<>, ServeError> {
+    let path = section.file.clone();
+    let colours = path.is_empty() && io::stderr().is_terminal();
+    let destination = Arc::new(Destination(Mutex::new(open(&path)?), colours));
+    let lines = tracing_subscriber::fmt::layer()
+        .with_writer(Arc::clone(&destination))
+        // Otherwise a failed write is reported with `eprintln!`, which panics once the terminal has been closed.
+        .log_internal_errors(false)
+        .with_ansi(colours);
+    let lines = match section.format {
+        LogFormat::Text => lines.boxed(),
+        LogFormat::Json => lines.json().boxed(),
+    };
+    let mut layers = vec![lines.with_filter(EnvFilter::try_new(format!("{MUTED},{}", section.filter))?).boxed()];
+    layers.extend(traces.map(|traces| traces.layer().boxed()));
+    let installed = tracing_subscriber::registry().with(layers).try_init();
+    if installed.is_err() {
+        tracing::debug!("tracing was set up before; its settings stay");
+    }
+    let mut hangups = signal(SignalKind::hangup()).map_err(|error| ServeError::Log(format!("SIGHUP: {error}")))?;
+    Ok(async move {
+        while hangups.recv().await.is_some() {
+            match open(&path) {
+                Ok(file) => {
+                    *destination.0.lock() = file;
+                    tracing::info!("reopened the log after SIGHUP");
+                }
+                Err(error) => tracing::error!(%error, "the log continues in its old file"),
+            }
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_callers_text_cannot_forge_a_line() {
+        assert_eq!(on_one_line(b"a\nERROR b\r\x1b[2J\x1b[1m\n", false), b"a\\nERROR b\\u000d\\u001b[2J\\u001b[1m\n");
+        assert_eq!(on_one_line(b"\x1b[1;31ma\x1b[2J\n", true), b"\x1b[1;31ma\\u001b[2J\n");
+    }
+}

@@ -1,0 +1,5 @@
+//! What a node tells its operator: its log, its metrics and its traces.
+
+pub(crate) mod logging;
+pub(crate) mod metrics;
+pub(crate) mod traces;

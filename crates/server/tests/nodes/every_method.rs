@@ -1,0 +1,269 @@
+//! Every public method of every protocol is authenticated, authorized, charged and audited, or is listed here as open.
+//!
+//! The methods come from the descriptors and from the router's own table, so a new one fails this test until it is listed.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use cirrus_proto::Failure;
+use cirrus_proto::v1::access_client::AccessClient;
+use cirrus_proto::v1::change_access_request::Change;
+use cirrus_proto::v1::pipeline_request::Request as Pipelined;
+use cirrus_proto::v1::pipeline_response::Response as Answered;
+use cirrus_proto::v1::{self, AuditEvent};
+use cirrus_server::ServerConfig;
+use futures::TryStreamExt as _;
+use http_body_util::{BodyExt as _, Full};
+use prost::Message;
+use tokio::io::AsyncReadExt as _;
+use tokio::time::Instant;
+use tonic::body::Body;
+use tower_service::Service as _;
+
+use super::tenants::{as_node, sphivedb_call};
+use super::{BOUND, Node, put};
+
+/// Need no credentials.
+const OPEN: &str = "Security/Enroll,grpc.health.v1.Health/Check,grpc.health.v1.Health/Watch,\
+    grpc.reflection.v1.ServerReflection/ServerReflectionInfo,grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo,\
+    GET /metrics,GET /livez,GET /readyz,GET /v1/openapi.json";
+/// Need credentials, but no right.
+const FOR_EVERY_ACCOUNT: &str = "Cluster/Status,Access/CreateToken,Access/TestAccess,GET /v1/status";
+/// Need a right that no token for one user can have, so there is no user whose quota they could use.
+const FOR_NO_SINGLE_USER: &str = "Sql/List,\
+    Access/GetAccess,Access/ChangeAccess,Access/FollowAudit,\
+    Access/GetUsage,Backups/CreateBackup,Backups/GetBackupStatus,\
+    Backups/ScheduleBackups,Backups/StopBackups,Backups/Restore,\
+    Cluster/Verify,Cluster/AddNode,Cluster/DrainNode,\
+    Cluster/RemoveNode,Cluster/SplitShards,Cluster/GetPlan,\
+    Cluster/PauseMoves,Cluster/ListEvents,Cluster/GetSettings,\
+    Cluster/ChangeSettings,Cluster/FinalizeUpgrade,Cluster/Recover,\
+    History/RestoreUsers,Procedures/UploadLibrary,Procedures/ActivateLibrary,\
+    Procedures/RollbackLibrary,Procedures/SetLibraryLimits,Procedures/ListLibraries,\
+    Procedures/ListLibraryVersions,Procedures/GetLibrary,Procedures/DeleteLibrary,\
+    Procedures/ListRunningCalls,Procedures/FollowLogs,Procedures/KillCall,\
+    Procedures/ScheduleProcedure,Procedures/ListSchedules,Procedures/DeleteSchedule,\
+    Security/GetSecurityStatus,Security/InviteNode,Security/IssueCertificate,\
+    Security/RotateAuthority,Security/RotateClusterKeys,Security/ForgetClusterKey,\
+    Security/EraseUsers,Sql/PutSchema,Sql/GetSchema,\
+    Sql/ListSchemas,Sql/SchemaStatus,Sql/MigrateDatabases,\
+    Sql/PutSphivedbSettings";
+
+fn is_in(list: &str, method: &str) -> bool {
+    list.split(',').any(|listed| listed == method)
+}
+
+enum Request {
+    Grpc(Vec<u8>),
+    /// The method and the path, and the body.
+    Http(String, String),
+}
+
+/// Returns a request with which a user may use a method; `None` if the method is not listed.
+fn request(method: &str, user: &str) -> Option<Request> {
+    let (key, prefix) = (Bytes::from(user.to_owned()), Bytes::from(format!("{{{user}}}")));
+    let database = Some(v1::SqlDatabase { dbfile: 0, user: key.clone(), dbname: "notes".into() });
+    let statements = vec![v1::SqlStatement { sql: "SELECT 1".into(), ..Default::default() }];
+    let (get, put) = (v1::GetRequest { key: key.clone(), consistency: 0 }, put(key.clone(), "1"));
+    let (delete, increment) = (
+        v1::DeleteRequest { key: key.clone(), ..Default::default() },
+        v1::IncrementRequest { key: key.clone(), ..Default::default() },
+    );
+    let operations = vec![v1::WriteOperation { operation: Some(v1::write_operation::Operation::Put(put.clone())) }];
+    let success = vec![v1::TransactOperation { operation: Some(v1::transact_operation::Operation::Get(get.clone())) }];
+    let (batch, transact) =
+        (v1::BatchRequest { operations, request_id: None }, v1::TransactRequest { success, ..Default::default() });
+    let pipelined = |request| v1::PipelineRequest { id: 1, request: Some(request) }.encode_to_vec();
+    let http = |target: String, body: &str| Some(Request::Http(target, body.to_owned()));
+    Some(Request::Grpc(match method {
+        "KeyValue/Get" => get.encode_to_vec(),
+        "KeyValue/Put" => put.encode_to_vec(),
+        "KeyValue/Delete" => delete.encode_to_vec(),
+        "KeyValue/Increment" => increment.encode_to_vec(),
+        "KeyValue/Batch" => batch.encode_to_vec(),
+        "KeyValue/Transact" => transact.encode_to_vec(),
+        "KeyValue/Pipeline#get" => pipelined(Pipelined::Get(get)),
+        "KeyValue/Pipeline#put" => pipelined(Pipelined::Put(put)),
+        "KeyValue/Pipeline#delete" => pipelined(Pipelined::Delete(delete)),
+        "KeyValue/Pipeline#increment" => pipelined(Pipelined::Increment(increment)),
+        "KeyValue/Pipeline#batch" => pipelined(Pipelined::Batch(batch)),
+        "KeyValue/Pipeline#transact" => pipelined(Pipelined::Transact(transact)),
+        "KeyValue/Scan" => v1::ScanRequest { prefix, ..Default::default() }.encode_to_vec(),
+        "KeyValue/Watch" => v1::WatchRequest { prefix, ..Default::default() }.encode_to_vec(),
+        "Changes/Follow" => v1::FollowRequest { user: key, ..Default::default() }.encode_to_vec(),
+        "Procedures/Call" => {
+            v1::CallRequest { procedure: "shop.run".into(), key, ..Default::default() }.encode_to_vec()
+        }
+        "Sql/Execute" => v1::SqlExecuteRequest { database, statements, request_id: None }.encode_to_vec(),
+        "Sql/Query" => v1::SqlQueryRequest { database, statements, consistency: 0 }.encode_to_vec(),
+        "Sql/QueryStream" => v1::SqlQueryStreamRequest { database, statements, consistency: 0 }.encode_to_vec(),
+        "Sql/Remove" => v1::SqlRemoveRequest { database, request_id: None }.encode_to_vec(),
+        "Sql/Describe" => v1::SqlDescribeRequest { database, consistency: 0 }.encode_to_vec(),
+        "Sql/Export" => v1::SqlExportRequest { database, consistency: 0 }.encode_to_vec(),
+        "Sql/Import" => v1::SqlImportRequest { database, ..Default::default() }.encode_to_vec(),
+        "History/Get" => v1::HistoryGetRequest { key, moment: None }.encode_to_vec(),
+        "History/Query" => v1::HistoryQueryRequest { database, statements, moment: None }.encode_to_vec(),
+        "Cluster/Status" => v1::StatusRequest::from(v1::StatusScope::Cluster).encode_to_vec(),
+        "GET /v1/keys" => return http(format!("{method}?prefix=%7B{user}%7D"), ""),
+        "GET /v1/watch" => return http(format!("{method}?prefix=%7B{user}%7D"), ""),
+        "GET /v1/keys/{key}" | "PUT /v1/keys/{key}" | "DELETE /v1/keys/{key}" | "POST /v1/keys/{key}/increment" => {
+            return http(method.replace("{key}", user), "");
+        }
+        "POST /v1/call/{procedure}" => return http(format!("POST /v1/call/shop.run?key={user}"), ""),
+        "POST /sphivedb" | "POST /any-other-path" => return http(method.to_owned(), &sphivedb_call(user, "SELECT 1")),
+        _ if ![OPEN, FOR_EVERY_ACCOUNT, FOR_NO_SINGLE_USER].iter().any(|list| is_in(list, method)) => return None,
+        _ if method.contains(' ') => return http(method.to_owned(), ""),
+        _ => Vec::new(),
+    }))
+}
+
+/// Returns all methods. Each kind of a pipeline's requests counts as one.
+fn methods() -> BTreeSet<String> {
+    let mut methods: BTreeSet<String> =
+        cirrus_server::http_routes().iter().map(|(method, path)| format!("{method} {path}")).collect();
+    methods.insert("POST /any-other-path".to_owned());
+    let sets = [
+        cirrus_proto::PUBLIC_FILE_DESCRIPTOR_SET,
+        tonic_health::pb::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
+    ];
+    for file in sets.into_iter().flat_map(|set| prost_types::FileDescriptorSet::decode(set).unwrap().file) {
+        for service in &file.service {
+            let name = format!("{}.{}", file.package(), service.name()).replace("cirrus.v1.", "");
+            methods.extend(service.method.iter().map(|method| format!("{name}/{}", method.name())));
+        }
+        let kinds = file
+            .message_type
+            .iter()
+            .filter(|message| message.name() == "PipelineRequest")
+            .flat_map(|message| &message.field);
+        methods.extend(
+            kinds
+                .filter(|field| field.oneof_index.is_some())
+                .map(|field| format!("KeyValue/Pipeline#{}", field.name())),
+        );
+    }
+    assert!(methods.remove("KeyValue/Pipeline"));
+    methods
+}
+
+impl Node {
+    /// Returns the reason of the failure, or "OK" if the answer begins with a message or has none.
+    pub(super) async fn grpc(&self, token: Option<&str>, path: &str, body: Body) -> String {
+        let mut request =
+            http::Request::post(format!("http://{}/{path}", self.address)).header("content-type", "application/grpc");
+        if let Some(token) = token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
+        let mut channel = self.channel.clone();
+        std::future::poll_fn(|context| channel.poll_ready(context)).await.unwrap();
+        let (head, mut body) = channel.call(request.body(body).unwrap()).await.unwrap().into_parts();
+        let headers = match body.frame().await.and_then(Result::ok).map(http_body::Frame::into_data) {
+            Some(Ok(data)) if path.ends_with("/Pipeline") && !data.is_empty() => {
+                return match v1::PipelineResponse::decode(&data[5..]).unwrap().response {
+                    Some(Answered::Failure(failure)) => failure.reason,
+                    _ => "OK".to_owned(),
+                };
+            }
+            Some(Err(frame)) => frame.into_trailers().unwrap(),
+            _ => head.headers,
+        };
+        match tonic::Status::from_header_map(&headers).filter(|status| status.code() != tonic::Code::Ok) {
+            Some(status) => Failure::from_status(&status)
+                .map_or_else(|| status.to_string(), |failure| failure.reason.as_str().to_owned()),
+            None => "OK".to_owned(),
+        }
+    }
+
+    /// Returns the reason of the failure, if it is one of those that this test is about.
+    async fn refusal(&self, method: &str, token: Option<&str>, user: &str) -> Option<&'static str> {
+        let text = match request(method, user).unwrap_or_else(|| panic!("{method} is not listed in this test")) {
+            Request::Grpc(message) => {
+                let path = method.split('#').next().unwrap();
+                let path = if path.starts_with("grpc.") { path.to_owned() } else { format!("cirrus.v1.{path}") };
+                let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+                self.grpc(token, &path, Body::new(Full::new(Bytes::from(framed)))).await
+            }
+            Request::Http(target, body) => {
+                let (mut stream, mut answer) = (self.begin_http(token, &target, body.len(), &body).await, Vec::new());
+                // A watcher's answer never ends, and the open pages mention all reasons.
+                let is_enough = |answer: &[u8]| {
+                    answer.starts_with(b"HTTP/1.0 200") && target.starts_with("GET") && !target.contains("/v1/keys")
+                };
+                while !is_enough(&answer) && stream.read_buf(&mut answer).await.is_ok_and(|read| read > 0) {}
+                if is_enough(&answer) { String::new() } else { String::from_utf8_lossy(&answer).into_owned() }
+            }
+        };
+        // SPHiveDB's protocol has no reasons, only texts.
+        let signs = [
+            ("UNAUTHENTICATED", "HTTP/1.0 401"),
+            ("PERMISSION_DENIED", " may not "),
+            ("QUOTA_EXCEEDED", "used up its quota"),
+        ];
+        signs.into_iter().find(|(reason, sign)| text.contains(reason) || text.contains(sign)).map(|(reason, _)| reason)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_method_is_authenticated_authorized_charged_and_audited() {
+    let node = Node::with_accounts(ServerConfig::default()).await;
+    let library = v1::UploadLibraryRequest {
+        name: "shop".into(),
+        source: "function run() return 1 end".into(),
+        ..Default::default()
+    };
+    v1::procedures_client::ProceduresClient::new(node.channel.clone()).upload_library(as_node(library)).await.unwrap();
+    node.change(Change::SetQuota(v1::Quota { requests_per_second: 1, ..Default::default() })).await;
+    let (methods, mut expected) = (methods(), Vec::new());
+    for listed in [OPEN, FOR_EVERY_ACCOUNT, FOR_NO_SINGLE_USER].iter().flat_map(|list| list.split(',')) {
+        assert!(methods.contains(listed), "{listed} no longer exists");
+    }
+    for (number, method) in methods.iter().enumerate() {
+        let user = &format!("user{number}");
+        let anonymous = node.refusal(method, None, user).await;
+        if is_in(OPEN, method) {
+            // An enrolment is refused for its invitation, and not for its sender.
+            assert!(anonymous.is_none() || method == "Security/Enroll", "{method}: {anonymous:?}");
+            continue;
+        }
+        assert_eq!(anonymous, Some("UNAUTHENTICATED"), "{method}");
+        if !is_in(FOR_EVERY_ACCOUNT, method) {
+            for denied in [node.token("nobody", "").await, node.token("admin", "another-user").await] {
+                assert_eq!(
+                    node.refusal(method, Some(&denied.token), user).await,
+                    Some("PERMISSION_DENIED"),
+                    "{method}"
+                );
+                expected.push((method, denied.id, false));
+            }
+        }
+        let is_users = !is_in(FOR_NO_SINGLE_USER, method);
+        let allowed = if is_users { node.token("shop", user).await } else { node.token("admin", "").await };
+        assert_eq!(node.refusal(method, Some(&allowed.token), user).await, None, "{method}");
+        expected.push((method, allowed.id, true));
+        // An import counts with its first stored part, and this file is none. So puts use up the quota, which must stop the import.
+        let (charged, deadline) =
+            (if method == "Sql/Import" { "KeyValue/Put" } else { method }, Instant::now() + BOUND);
+        while is_users && node.refusal(method, Some(&allowed.token), user).await != Some("QUOTA_EXCEEDED") {
+            node.refusal(charged, Some(&allowed.token), user).await;
+            assert!(Instant::now() < deadline, "{method} escapes the quota");
+        }
+    }
+    let kept = as_node(v1::FollowAuditRequest { since_ms: 1, denied_only: false, until_now: true });
+    let batches: Vec<_> = AccessClient::new(node.channel.clone())
+        .follow_audit(kept)
+        .await
+        .unwrap()
+        .into_inner()
+        .try_collect()
+        .await
+        .unwrap();
+    let events: Vec<AuditEvent> = batches.into_iter().flat_map(|batch| batch.events).collect();
+    for (method, token_id, allowed) in expected {
+        assert!(
+            events.iter().any(|event| event.token_id == token_id && event.allowed == allowed),
+            "{method}, allowed: {allowed}"
+        );
+    }
+}

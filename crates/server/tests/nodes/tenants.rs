@@ -1,0 +1,167 @@
+//! One tenant's requests keep no other tenant out. The tenants are tokens for one user each, of the same account.
+
+use std::time::Duration;
+
+use cirrus_proto::v1::access_client::AccessClient;
+use cirrus_proto::v1::change_access_request::Change;
+use cirrus_proto::v1::sql_client::SqlClient;
+use cirrus_proto::v1::{self, ChangeAccessRequest, CreateTokenRequest, CreateTokenResponse, Role, SetAccount};
+use cirrus_proto::{NODE_METADATA, Reason};
+use cirrus_server::ServerConfig;
+use cirrus_server::config::AuditLevel;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tonic::Request;
+
+use super::{BOUND, Node, reason, start_with};
+
+/// Without TLS, a node believes whoever claims to be a node. The tests set the cluster up in that role.
+pub(super) fn as_node<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert(NODE_METADATA, "1".parse().unwrap());
+    request
+}
+
+pub(super) fn with_token<T>(token: &str, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+    request
+}
+
+impl Node {
+    /// Starts a node that audits everything, with the accounts `admin`, `shop` (which may use all data) and `nobody`.
+    pub(super) async fn with_accounts(mut config: ServerConfig) -> Node {
+        config.audit.level = AuditLevel::Reads;
+        let node = start_with(1, Vec::new(), config).await;
+        node.change(Change::SetRole(Role { name: "shop".into(), rules: vec!["allow read,write,call".into()] })).await;
+        for (name, roles) in [("admin", vec!["admin".into()]), ("shop", vec!["shop".into()]), ("nobody", vec![])] {
+            node.change(Change::SetAccount(SetAccount { name: name.into(), roles, ..Default::default() })).await;
+        }
+        let mut sql = SqlClient::new(node.channel.clone());
+        let schema = v1::SqlPutSchemaRequest {
+            dbname: "notes".into(),
+            ddl: "CREATE TABLE notes (body)".into(),
+            ..Default::default()
+        };
+        sql.put_schema(as_node(schema)).await.unwrap();
+        sql.put_sphivedb_settings(as_node(v1::SqlPutSphivedbSettingsRequest::default())).await.unwrap();
+        node
+    }
+
+    pub(super) async fn change(&self, change: Change) {
+        AccessClient::new(self.channel.clone())
+            .change_access(as_node(ChangeAccessRequest { change: Some(change) }))
+            .await
+            .unwrap();
+    }
+
+    pub(super) async fn token(&self, account: &str, user: &str) -> CreateTokenResponse {
+        let request =
+            CreateTokenRequest { account: account.into(), only_user: user.to_owned().into(), ..Default::default() };
+        AccessClient::new(self.channel.clone()).create_token(as_node(request)).await.unwrap().into_inner()
+    }
+
+    /// Sends the head of an HTTP request, and the start of a body of this length.
+    pub(super) async fn begin_http(&self, token: Option<&str>, target: &str, length: usize, body: &str) -> TcpStream {
+        let authorization = token.map(|token| format!("authorization: Bearer {token}\r\n")).unwrap_or_default();
+        let mut stream = TcpStream::connect(self.http_address).await.unwrap();
+        let request = format!("{target} HTTP/1.0\r\n{authorization}content-length: {length}\r\n\r\n{body}");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        stream
+    }
+
+    async fn http(&self, token: &str, target: &str, body: &str) -> String {
+        answer(self.begin_http(Some(token), target, body.len(), body).await).await
+    }
+}
+
+async fn answer(mut stream: TcpStream) -> String {
+    let mut answer = Vec::new();
+    // The node may reset the connection after its answer, if it has not read the whole body.
+    drop(tokio::time::timeout(2 * BOUND, stream.read_to_end(&mut answer)).await.unwrap());
+    String::from_utf8(answer).unwrap()
+}
+
+pub(super) fn sphivedb_call(user: &str, sql: &str) -> String {
+    format!(
+        r#"{{"method":"execute","id":1,"params":[{{"dbfile":0,"user":"{user}","dbname":"notes","sql":["{sql}"]}}]}}"#
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_bodies_take_only_their_own_users_permits() {
+    let node = Node::with_accounts(ServerConfig::default()).await;
+    for (target, status) in [("GET /x", "404"), ("POST /x", "401"), ("PUT /v1/keys/k", "401")] {
+        let refused = answer(node.begin_http(None, target, 1000, "x").await).await;
+        assert!(refused.starts_with(&format!("HTTP/1.0 {status}")), "a stranger's body is not awaited: {refused}");
+    }
+    let (ada, bob) = (node.token("shop", "ada").await.token, node.token("shop", "bob").await.token);
+    let mut held = Vec::new();
+    for _ in 0..300 {
+        held.push(Box::pin(answer(node.begin_http(Some(&ada), "PUT /v1/keys/ada", 1000, "x").await)));
+    }
+    let (refused, _, _held) = futures::future::select_all(held).await;
+    assert!(refused.contains("SHARE_EXCEEDED"), "{refused}");
+    assert!(node.http(&bob, "PUT /v1/keys/bob", "v").await.starts_with("HTTP/1.0 200"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: waits for a body's deadline"]
+async fn a_grpc_request_or_an_import_that_never_arrives_ends() {
+    let node = Node::with_accounts(ServerConfig::default()).await;
+    let ada = node.token("shop", "ada").await.token;
+    let put = async {
+        let silent = http_body_util::StreamBody::new(futures::stream::pending::<
+            Result<http_body::Frame<bytes::Bytes>, tonic::Status>,
+        >());
+        node.grpc(Some(&ada), "cirrus.v1.KeyValue/Put", tonic::body::Body::new(silent)).await
+    };
+    let database = Some(v1::SqlDatabase { dbfile: 0, user: "ada".into(), dbname: "notes".into() });
+    let parts = futures::StreamExt::chain(
+        futures::stream::iter([v1::SqlImportRequest { database, ..Default::default() }]),
+        futures::stream::pending(),
+    );
+    let mut sql = SqlClient::new(node.channel.clone());
+    let (put, import) = tokio::time::timeout(BOUND + Duration::from_secs(15), async {
+        tokio::join!(put, sql.import(with_token(&ada, parts)))
+    })
+    .await
+    .unwrap();
+    assert_eq!((put.as_str(), reason(&import.unwrap_err())), ("DEADLINE_EXCEEDED", Reason::DeadlineExceeded));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn greedy_tenants_leave_watchers_for_the_accounts_other_tenants() {
+    let mut config = ServerConfig::default();
+    config.limits.watchers = 32;
+    let (node, mut open) = (Node::with_accounts(config).await, Vec::new());
+    for user in ["ada", "eve", "mia", "bob"] {
+        let (token, before) = (node.token("shop", user).await.token, open.len());
+        let watch =
+            || with_token(&token, v1::WatchRequest { prefix: format!("{{{user}}}").into(), ..Default::default() });
+        while let Ok(stream) = node.key_value().watch(watch()).await {
+            open.push(stream);
+        }
+        assert!(open.len() > before, "{user} gets no watcher");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_answers_of_sphivedb_are_bounded_for_each_batch_and_each_user() {
+    let mut config = ServerConfig::default();
+    config.limits.answer_bytes = 64 << 20;
+    let node = Node::with_accounts(config).await;
+    let (ada, bob) = (node.token("shop", "ada").await.token, node.token("shop", "bob").await.token);
+    let batch = format!("[{}]", vec![sphivedb_call("ada", "SELECT zeroblob(400000)"); 10].join(","));
+    let bounded = node.http(&ada, "POST /sphivedb", &batch).await;
+    assert_eq!((bounded.matches(r#""result""#).count(), bounded.matches("the call was not made").count()), (2, 8));
+
+    // This answer is larger than the user's share and than what the kernel buffers. Only its beginning is read.
+    let large = sphivedb_call("ada", "SELECT zeroblob(1000000) FROM (VALUES (1), (2), (3), (4))");
+    let mut unread = node.begin_http(Some(&ada), "POST /sphivedb", large.len(), &large).await;
+    unread.read_u8().await.unwrap();
+    let ask =
+        async |token, user| node.http(token, "POST /sphivedb", &sphivedb_call(user, "SELECT zeroblob(100000)")).await;
+    assert!(ask(&ada, "ada").await.contains("was dropped"));
+    assert!(ask(&bob, "bob").await.contains(r#""result""#));
+}
