@@ -217,3 +217,40 @@ async fn a_later_backup_reuses_no_copy_with_the_names() -> TestResult {
     assert_eq!(files_with(&copies, "Zq7xK2mVw9RtYb4HnC6jLp")?, 0);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_history_of_a_names_next_holder_begins_after_the_erasure() -> TestResult {
+    let options = ClusterOptions { nodes: 1, shards: 1, secure: true, encrypted: true, ..Default::default() };
+    let cluster = TestCluster::start(options).await?;
+    let admin = cluster.command_line();
+    let ada = cluster.command_line_with(&[("CIRRUS_TOKEN", &admin.token(&["--only-user", "ada"]).await?)])?;
+    for holder in ["first", "second"] {
+        let key = |name| format!("{{ada}}.{holder}-{name}");
+        ada.succeeds(&["put", &key("kept"), "1"]).await?;
+        ada.succeeds(&["put", &key("deleted"), "1"]).await?;
+        ada.succeeds(&["delete", &key("deleted")]).await?;
+        ada.json(&["sql", "exec", &format!("ada/{holder}"), "CREATE TABLE t (x)"]).await?;
+        let own = ada.succeeds(&["history", "ada"]).await?;
+        assert_eq!(own.lines().filter(|line| line.contains(holder)).count(), 4, "{own}");
+        admin.json(&["erase-user", "ada", "--yes"]).await?;
+        let left = ada.run(&["history", "ada"]).await?;
+        assert!(left.code == 0 && !left.output.contains("first") && !left.output.contains("second"), "{left:?}");
+        // Whoever keeps a copy of all data must still learn what to delete.
+        assert!(admin.succeeds(&["history", "ada"]).await?.matches(&key("kept")).count() >= 2);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_name_in_braces_is_erased_only_if_it_owns_a_database() -> TestResult {
+    let cluster =
+        TestCluster::start(ClusterOptions { nodes: 1, shards: 1, encrypted: true, ..Default::default() }).await?;
+    let cirrus = cluster.command_line();
+    cirrus.succeeds(&["put", "{ada}.key", "kept"]).await?;
+    assert!(cirrus.fails(&["erase-user", "{ada}", "--yes"]).await?.contains("without braces"));
+    cirrus.json(&["sql", "exec", "{ada}/main", "CREATE TABLE t (x)"]).await?;
+    cirrus.json(&["erase-user", "{ada}", "--yes"]).await?;
+    assert!(cirrus.fails(&["sql", "query", "{ada}/main", "SELECT * FROM t"]).await?.contains("DATABASE_NOT_FOUND"));
+    assert_eq!(cirrus.succeeds(&["get", "{ada}.key"]).await?.trim(), "kept");
+    Ok(())
+}

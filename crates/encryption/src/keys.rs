@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_proto::cipher::{Cipher, Sealer, is_sealed, no_cipher};
 use cirrus_proto::internal::v1::effect::Change;
-use cirrus_proto::internal::v1::{Effect, StoredEncryption, Table};
+use cirrus_proto::internal::v1::{Effect, StoredEncryption, Table, UserGeneration};
 use cirrus_proto::{Failure, Reason};
 use parking_lot::{Mutex, RwLock};
 
@@ -121,5 +121,12 @@ impl Cipher for Keys {
 impl Sealer for KeyRing {
     fn seal(&self, user: &[u8], table: Table, key: &[u8], plain: &[u8]) -> Result<Bytes, Failure> {
         KeyRing::seal(self, user, table, key, plain)
+    }
+
+    fn generation_of(&self, user: &[u8]) -> Option<UserGeneration> {
+        // Saves the hash if nobody was erased.
+        self.generations().next()?;
+        let leaf = self.leaf(user);
+        Some(UserGeneration { leaf, generation: self.generation(leaf) }).filter(|holder| holder.generation > 0)
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::internal::v1::Table;
+use crate::internal::v1::{Table, UserGeneration};
 use crate::{Failure, Reason};
 
 /// The first bytes of a sealed value. No protobuf message and no stored page begins with them.
@@ -42,4 +42,7 @@ pub trait Sealer: Send + Sync {
     /// # Errors
     /// INTERNAL if the keys are damaged.
     fn seal(&self, user: &[u8], table: Table, key: &[u8], plain: &[u8]) -> Result<Bytes, Failure>;
+
+    /// Returns the present holder of a name; `None` if the name was never erased.
+    fn generation_of(&self, user: &[u8]) -> Option<UserGeneration>;
 }

@@ -74,7 +74,8 @@ impl Erasure {
         for user in &users {
             // A key without a hash tag is its own user, however long it is, and even if it has braces, like `{}`.
             let is_tag = user.starts_with(b"{") && user.ends_with(b"}") && routing::routing_key(user) != &user[..];
-            if user.is_empty() || is_tag {
+            // Braces are most likely a mistake, but a database's user may have them.
+            if user.is_empty() || (is_tag && !self.has_database(user).await?) {
                 return Err(Failure::invalid_field(
                     "users",
                     format!("\"{}\" cannot be a hash tag: write it without braces", user.escape_ascii()),
@@ -98,6 +99,23 @@ impl Erasure {
             Failure { message, ..failure }
         })?;
         Ok(response)
+    }
+
+    async fn has_database(&self, user: &Bytes) -> Result<bool, Failure> {
+        for end in self.reader.log_ends(|slots| slots.covers(SlotRange::of_user(user))).await? {
+            let mut next_key = Some(Bytes::new());
+            while let Some(start) = next_key {
+                let request =
+                    ReadState { table: Table::Sql.into(), start, users: vec![user.clone()], with_pages: false };
+                let answer = self.reader.ask_leader(end.shard_id, history_request::Kind::ReadState(request)).await?;
+                let page = answer.page.unwrap_or_default();
+                if !page.pairs.is_empty() {
+                    return Ok(true);
+                }
+                next_key = page.next_key;
+            }
+        }
+        Ok(false)
     }
 
     /// Deletes the entries of erased users in every shard that may have some. A shard that is split off in the meantime may have copied

@@ -101,6 +101,12 @@ impl Watched {
         }
     }
 
+    /// Returns the watched user, unless the caller may read everybody's data. A right to one name is none to its former holder's history.
+    fn holder_of(&self) -> Option<&[u8]> {
+        let policy = self.authorizer.rights().policy();
+        self.resource().user().filter(|_| !policy.decide(&self.caller, Action::Read, &Resource::Prefix(b"")).allowed)
+    }
+
     /// Leaves out what the caller may not read. Fails if it has lost its right to the whole stream.
     fn allowed_part(&self, mut message: FollowResponse) -> Result<FollowResponse, Failure> {
         let (rights, policy) = (self.authorizer.rights(), self.authorizer.rights().policy());
@@ -174,8 +180,8 @@ impl Watchers {
             Some(_) => self.cluster.now_ms(),
             None => 0,
         };
-        let opening =
-            tokio::time::timeout(self.opening_timeout, meter.measure_future(self.feed.follow(request, has_databases)));
+        let opening = meter.measure_future(self.feed.follow(request, has_databases, watched.holder_of()));
+        let opening = tokio::time::timeout(self.opening_timeout, opening);
         let late = |_| Failure::new(Reason::DeadlineExceeded, "the stream's beginning was not found in time");
         let subscription = opening.await.map_err(late)??;
         let reader = Reader { subscription, meter: meter.clone(), pays_until_ms, uncounted_cpu: Duration::ZERO };

@@ -7,7 +7,7 @@ use cirrus_engine::{effect, restoring};
 use cirrus_evaluator::databases::database_message;
 use cirrus_proto::Failure;
 use cirrus_proto::history::LoggedCommand;
-use cirrus_proto::internal::v1::{CommandRecord, Effect, LogCursor};
+use cirrus_proto::internal::v1::{CommandRecord, Effect, LogCursor, UserGeneration};
 use cirrus_proto::name::{ProcedureName, is_name};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Cause, Change, ChangedDatabase, ChangedKey, FollowRequest, KeyValuePair, RequestId, SlotRange};
@@ -22,10 +22,16 @@ pub(super) struct Filter {
     /// The library, its version and its function. Each may be left open.
     procedure: Option<(String, Option<u64>, Option<String>)>,
     with_restores: bool,
+    /// If set, nothing passes that earlier holders of the user's name have done.
+    holder: Option<UserGeneration>,
 }
 
 impl Filter {
-    pub(super) fn new(request: &FollowRequest, has_databases: bool) -> Result<Filter, Failure> {
+    pub(super) fn new(
+        request: &FollowRequest,
+        has_databases: bool,
+        holder: Option<UserGeneration>,
+    ) -> Result<Filter, Failure> {
         let FollowRequest { prefix, user, procedure, .. } = request;
         for (field, bytes) in [("prefix", prefix.len()), ("user", user.len()), ("procedure", procedure.len())] {
             if bytes > FILTER_BYTES_MAX {
@@ -42,6 +48,7 @@ impl Filter {
             has_databases: has_databases && prefix.is_empty(),
             procedure,
             with_restores: request.with_restores,
+            holder,
         })
     }
 
@@ -62,6 +69,12 @@ impl Filter {
         })
     }
 
+    fn passes_holder(&self, record: &CommandRecord) -> bool {
+        self.holder.is_none_or(|holder| {
+            record.generations.iter().any(|of| of.leaf == holder.leaf && of.generation >= holder.generation)
+        })
+    }
+
     /// Returns the part of a command that passes; `None` if nothing does.
     pub(super) fn change(
         &self,
@@ -71,7 +84,7 @@ impl Filter {
     ) -> Result<Option<Change>, Failure> {
         let (record, mut keys, mut databases) = (command.record, Vec::new(), Vec::new());
         let passes_as_restore = self.with_restores && record.cause() == Cause::Restore;
-        if !passes_as_restore && !self.passes_procedure(record) {
+        if !(passes_as_restore || self.passes_procedure(record)) || !self.passes_holder(record) {
             return Ok(None);
         }
         for effect in command.effects {

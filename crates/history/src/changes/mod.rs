@@ -13,6 +13,7 @@ use std::time::Duration;
 use cirrus_archive::included_by;
 use cirrus_cluster::{ClusterView, ReplicaReader};
 use cirrus_encryption::Keys;
+use cirrus_proto::cipher::Sealer as _;
 use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{Blank, LogCursor, LogSegment, LoggedProposal};
 use cirrus_proto::v1::follow_request::Start;
@@ -83,7 +84,8 @@ impl ChangeFeed {
         Arc::new(ChangeFeed { keys, cluster: cluster.clone(), reader: reader.clone(), archivers: archivers.clone() })
     }
 
-    /// Begins a stream of changes. Without `has_databases`, it has only the changes of keys.
+    /// Begins a stream of changes. Without `has_databases`, it has only the changes of keys. If the request is for one user, `holder_of`
+    /// may name that user: the stream then leaves out everything from before the name's last erasure.
     ///
     /// # Errors
     /// INVALID_FIELD, HISTORY_PURGED, NO_LEADER, ARCHIVE_UNAVAILABLE; CHANGE_REFUSED at the first feature level.
@@ -91,9 +93,14 @@ impl ChangeFeed {
         self: &Arc<Self>,
         request: FollowRequest,
         has_databases: bool,
+        holder_of: Option<&[u8]>,
     ) -> Result<Subscription, Failure> {
         self.cluster.check_has_history()?;
-        let (filter, branch) = (Filter::new(&request, has_databases)?, self.branch()?);
+        let holder = match holder_of {
+            Some(user) => self.keys.ring()?.and_then(|ring| ring.generation_of(user)),
+            None => None,
+        };
+        let (filter, branch) = (Filter::new(&request, has_databases, holder)?, self.branch()?);
         let slot = filter.slot();
         let is_wanted = move |slots: SlotRange| slot.is_none_or(|slot| slots.covers(slot));
         let (cursors, since_ms, begins_at_ms) = match request.start {

@@ -18,10 +18,10 @@ use std::time::Duration;
 
 use cirrus_engine::{Overlay, ShardHead, Transaction, View, record_of, split};
 use cirrus_machine::threads;
-use cirrus_proto::cipher::{Cipher, Sealer, is_sealed};
+use cirrus_proto::cipher::{Cipher, Sealer};
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Reply};
+use cirrus_proto::internal::v1::Reply;
 use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::ShardState;
@@ -32,6 +32,7 @@ use crate::health::clock::ShardClock;
 use crate::shard::evaluator::{Evaluator, Preparation, Prepared, Stopped, ThreadKind};
 use crate::shard::mailbox::{CommandResult, Envelope, QueueDepth};
 use crate::shard::queue::Queue;
+use crate::shard::sealing::seal;
 use crate::state_view::{MemoryView, SnapshotView, StateView};
 
 /// Maximum number of commands in one proposal.
@@ -395,7 +396,8 @@ impl Batcher {
         let evaluated = evaluated?;
         let (effects, head) = transaction.finish();
         let sealed =
-            self.state.cipher().map(|_| seal(&**evaluator, leading, &envelope.command, &effects)).transpose()?;
+            self.state.cipher().map(|_| seal(leading.sealer.as_deref(), &**evaluator, &envelope.command, &effects));
+        let (sealed, generations) = sealed.transpose()?.map(|sealed| (sealed.effects, sealed.generations)).unzip();
         if head.own_slots != leading.head.own_slots {
             if let Some(Kind::SplitShard(request)) = &envelope.command.kind {
                 batch.new_shard_head = Some(split::new_head(request, head)?.effect());
@@ -410,6 +412,7 @@ impl Batcher {
                 procedure,
                 library_version,
                 effect_count,
+                generations: generations.unwrap_or_default(),
                 ..record_of(&envelope.command)
             });
         }
@@ -419,25 +422,6 @@ impl Batcher {
         batch.effects.extend(effects);
         Ok(evaluated.reply)
     }
-}
-
-/// Returns a command's effects with users' data sealed.
-fn seal(
-    evaluator: &dyn Evaluator,
-    leading: &Leadership,
-    command: &Command,
-    effects: &[pb::Effect],
-) -> Result<Vec<pb::Effect>, Failure> {
-    let seal = |effect: &pb::Effect| match (&effect.change, evaluator.sealed_for(command, effect)) {
-        // A restore loads replies as they were sealed.
-        (Some(pb::effect::Change::Put(plain)), Some(user)) if !is_sealed(plain) => {
-            let waits = || Failure::new(Reason::NotReady, "this node does not have the cluster's key ring yet");
-            let sealed = leading.sealer.as_ref().ok_or_else(waits)?.seal(&user, effect.table(), &effect.key, plain)?;
-            Ok(cirrus_engine::effect::put(effect.table(), effect.key.clone(), sealed))
-        }
-        _ => Ok(effect.clone()),
-    };
-    effects.iter().map(seal).collect()
 }
 
 impl Batch {

@@ -21,6 +21,7 @@ pub(crate) mod queue;
 pub(crate) mod read_index;
 mod reads;
 mod report;
+mod sealing;
 pub(crate) mod sleep;
 mod space;
 mod submitted;
