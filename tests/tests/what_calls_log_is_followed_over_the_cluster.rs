@@ -36,7 +36,7 @@ const LIBRARY: &str = "
 ";
 
 /// A client that follows logs, and what it has received so far.
-struct Follower {
+struct LogSubscriber {
     events: Streaming<FollowLogsResponse>,
     lines: Vec<LogLine>,
     dropped: u64,
@@ -44,18 +44,18 @@ struct Follower {
     nodes: BTreeMap<u64, FollowedNode>,
 }
 
-impl Follower {
-    async fn start(cluster: &TestCluster, node_id: u64, request: FollowLogsRequest) -> Result<Follower> {
+impl LogSubscriber {
+    async fn start(cluster: &TestCluster, node_id: u64, request: FollowLogsRequest) -> Result<LogSubscriber> {
         let endpoint = Endpoint::from_shared(format!("http://{}", cluster.endpoint(node_id)?))?;
         let events = ProceduresClient::new(endpoint.connect().await?).follow_logs(request).await?.into_inner();
-        Ok(Follower { events, lines: Vec::new(), dropped: 0, nodes: BTreeMap::new() })
+        Ok(LogSubscriber { events, lines: Vec::new(), dropped: 0, nodes: BTreeMap::new() })
     }
 
     /// Starts to follow logs. Returns when the client receives the lines of all nodes.
-    async fn of_all(cluster: &TestCluster, node_id: u64, library: &str, level: LogLevel) -> Result<Follower> {
+    async fn of_all(cluster: &TestCluster, node_id: u64, library: &str, level: LogLevel) -> Result<LogSubscriber> {
         let request =
             FollowLogsRequest { library: library.to_owned(), level: level.into(), follow: true, ..Default::default() };
-        let mut follower = Follower::start(cluster, node_id, request).await?;
+        let mut follower = LogSubscriber::start(cluster, node_id, request).await?;
         let all = cluster.node_ids();
         follower.until("all nodes are followed", |follower| all.iter().all(|&id| follower.follows(id))).await?;
         Ok(follower)
@@ -82,7 +82,7 @@ impl Follower {
         Ok(true)
     }
 
-    async fn until(&mut self, what: &str, mut condition: impl FnMut(&Follower) -> bool) -> Result<()> {
+    async fn until(&mut self, what: &str, mut condition: impl FnMut(&LogSubscriber) -> bool) -> Result<()> {
         let deadline = Instant::now() + TOLD_WITHIN;
         while !condition(self) {
             let told = tokio::time::timeout_at(deadline.into(), self.next()).await;
@@ -103,8 +103,8 @@ impl Follower {
 }
 
 /// Reads the lines that the nodes have kept, without waiting for new ones.
-async fn kept(cluster: &TestCluster, node_id: u64, request: FollowLogsRequest) -> Result<Follower> {
-    let mut follower = Follower::start(cluster, node_id, request).await?;
+async fn kept(cluster: &TestCluster, node_id: u64, request: FollowLogsRequest) -> Result<LogSubscriber> {
+    let mut follower = LogSubscriber::start(cluster, node_id, request).await?;
     while follower.next().await? {}
     Ok(follower)
 }
@@ -117,9 +117,9 @@ async fn lines_of_all_shards_reach_each_follower_once() -> TestResult {
     for library in ["talks", "other"] {
         nodes[0].upload(library, LIBRARY).await?;
     }
-    let mut everything = Follower::of_all(&cluster, 1, "", LogLevel::Unspecified).await?;
-    let mut warnings = Follower::of_all(&cluster, 2, "talks", LogLevel::Warn).await?;
-    let mut others = Follower::of_all(&cluster, 3, "other", LogLevel::Unspecified).await?;
+    let mut everything = LogSubscriber::of_all(&cluster, 1, "", LogLevel::Unspecified).await?;
+    let mut warnings = LogSubscriber::of_all(&cluster, 2, "talks", LogLevel::Warn).await?;
+    let mut others = LogSubscriber::of_all(&cluster, 3, "other", LogLevel::Unspecified).await?;
     let mut leaders = BTreeMap::new();
     for shard_id in 1..=4 {
         leaders.insert(shard_id, cluster.leader_of_shard(shard_id).await?);
@@ -140,7 +140,7 @@ async fn lines_of_all_shards_reach_each_follower_once() -> TestResult {
     others.until("every line of the other came", |all| all.lines.len() >= 4 * 6).await?;
     for shard_id in 1..=4 {
         let texts = ["levels", "fails", "endless", "other"].map(|what| format!("{what} {shard_id}"));
-        let counts = |follower: &Follower| texts.each_ref().map(|text| follower.texts().get(&**text).copied());
+        let counts = |follower: &LogSubscriber| texts.each_ref().map(|text| follower.texts().get(&**text).copied());
         assert_eq!(counts(&everything), [Some(6), Some(1), Some(1), Some(6)]);
         assert_eq!(counts(&warnings), [Some(2), Some(1), Some(1), None]);
         assert_eq!(counts(&others), [None, None, None, Some(6)]);
@@ -175,7 +175,7 @@ async fn lines_of_all_shards_reach_each_follower_once() -> TestResult {
         (FollowLogsRequest { level: 9, ..Default::default() }, "level"),
         (FollowLogsRequest { library: "x".repeat(65), ..Default::default() }, "library"),
     ] {
-        let refused = Follower::start(&cluster, 1, request).await.err().unwrap();
+        let refused = LogSubscriber::start(&cluster, 1, request).await.err().unwrap();
         let refused: &tonic::Status = refused.downcast_ref().unwrap();
         assert_eq!(reason(refused), Some(Reason::InvalidField), "{field}: {refused:?}");
     }
@@ -191,9 +191,9 @@ async fn a_flood_is_bounded_and_says_so() -> TestResult {
     cluster.wait_spread().await?;
     let node = cluster.node(1)?;
     node.upload("talks", LIBRARY).await?;
-    let mut follower = Follower::of_all(&cluster, 2, "", LogLevel::Unspecified).await?;
+    let mut follower = LogSubscriber::of_all(&cluster, 2, "", LogLevel::Unspecified).await?;
     // Nobody reads this client's stream during the flood.
-    let idle = Follower::of_all(&cluster, 3, "", LogLevel::Unspecified).await?;
+    let idle = LogSubscriber::of_all(&cluster, 3, "", LogLevel::Unspecified).await?;
     let began = Instant::now();
     for number in 0..CALLS {
         node.call("talks.many", "key", &[&number.to_string()]).await?;
@@ -215,7 +215,7 @@ async fn a_flood_is_bounded_and_says_so() -> TestResult {
 async fn a_node_that_is_lost_is_reported_and_followed_again() -> TestResult {
     let mut cluster = TestCluster::three_nodes().await?;
     cluster.node(1)?.upload("talks", LIBRARY).await?;
-    let mut follower = Follower::of_all(&cluster, 1, "talks", LogLevel::Unspecified).await?;
+    let mut follower = LogSubscriber::of_all(&cluster, 1, "talks", LogLevel::Unspecified).await?;
     let mut client_events =
         cluster.client(true).await?.admin().follow_logs(FollowLogsRequest { follow: true, ..Default::default() });
     cluster.kill9(3).await?;

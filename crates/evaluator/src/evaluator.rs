@@ -197,12 +197,12 @@ impl ShardEvaluator {
             split::check_together(command, self.catalog.slots_of(self.shard_id, transaction.head())?, transaction)?;
         }
         // These commands bring the rights and the keys, so they cannot wait for them.
-        let is_upkeep = self.shard_id == CATALOG_SHARD || matches!(command.kind, Some(Kind::RequireCatalog(_)));
+        let brings_rights = self.shard_id == CATALOG_SHARD || matches!(command.kind, Some(Kind::RequireCatalog(_)));
         let must_be_brief = thread == ThreadKind::Shared && matches!(properties.cost, Cost::Values(_));
         if must_be_brief {
             transaction.limit_reads(SHARED_READ_BYTES_MAX);
         }
-        let outcome = match is_upkeep && command.caller.is_none() {
+        let outcome = match brings_rights && command.caller.is_none() {
             true => self.run_unguarded(command, transaction, thread),
             false if yielding::may_yield(command) => self.run_in_slice(command, transaction, thread),
             false => self.run_guarded(command, transaction, thread),

@@ -56,7 +56,7 @@ pub(super) use has_request_id;
 /// How a command is routed, scheduled and recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Properties {
-    /// Its kind in the history. Archives leave out `Upkeep`, so nothing that a restore needs may have that cause.
+    /// Its kind in the history. Archives leave out `Maintenance`, so nothing that a restore needs may have that cause.
     pub cause: Cause,
     /// The shards that evaluate it.
     pub shards: Shards,

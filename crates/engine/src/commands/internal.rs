@@ -57,39 +57,48 @@ pub(super) struct Missing;
 
 impl Internal for CreateCluster {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Upkeep, Shards::Catalog, Cost::Small, Space::Needed).leaders_own(), Scope::Shard)
+        (Properties::new(Cause::Maintenance, Shards::Catalog, Cost::Small, Space::Needed).leaders_own(), Scope::Shard)
     }
 }
 
 impl Internal for RegisterNode {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Upkeep, Shards::Catalog, Cost::Small, Space::NotNeeded).during_restore(), Scope::Shard)
+        (
+            Properties::new(Cause::Maintenance, Shards::Catalog, Cost::Small, Space::NotNeeded).during_restore(),
+            Scope::Shard,
+        )
     }
 }
 
 impl Internal for ChangeLayout {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Upkeep, Shards::Catalog, Cost::Small, Space::NotNeeded).during_restore(), Scope::Shard)
+        (
+            Properties::new(Cause::Maintenance, Shards::Catalog, Cost::Small, Space::NotNeeded).during_restore(),
+            Scope::Shard,
+        )
     }
 }
 
 impl Internal for ChangeBackups {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Upkeep, Shards::Catalog, Cost::Small, Space::NotNeeded).during_restore(), Scope::Shard)
+        (
+            Properties::new(Cause::Maintenance, Shards::Catalog, Cost::Small, Space::NotNeeded).during_restore(),
+            Scope::Shard,
+        )
     }
 }
 
 impl Internal for ReplaceRecord {
     fn summary(&self) -> (Properties, Scope<'_>) {
         // A restore needs the roles and the erasures.
-        let cause = if self.record() == SecurityRecord::Secrets { Cause::Upkeep } else { Cause::Definition };
+        let cause = if self.record() == SecurityRecord::Secrets { Cause::Maintenance } else { Cause::Definition };
         (Properties::new(cause, Shards::Catalog, Cost::Long, Space::NotNeeded).during_restore(), Scope::Shard)
     }
 }
 
 impl Internal for RequireCatalog {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        let properties = Properties::new(Cause::Upkeep, Shards::All, Cost::Small, Space::NotNeeded);
+        let properties = Properties::new(Cause::Maintenance, Shards::All, Cost::Small, Space::NotNeeded);
         (properties.during_restore().after_catalog(self.catalog_index), Scope::Slots(self.slots))
     }
 }
@@ -136,19 +145,19 @@ impl Internal for SweepPages {
 
 impl Internal for SplitShard {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Upkeep, Shards::Data, Cost::Small, Space::NotNeeded).leaders_own(), Scope::Shard)
+        (Properties::new(Cause::Maintenance, Shards::Data, Cost::Small, Space::NotNeeded).leaders_own(), Scope::Shard)
     }
 }
 
 impl Internal for SweepLeftovers {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Upkeep, Shards::Data, Cost::Long, Space::NotNeeded).leaders_own(), Scope::Shard)
+        (Properties::new(Cause::Maintenance, Shards::Data, Cost::Long, Space::NotNeeded).leaders_own(), Scope::Shard)
     }
 }
 
 impl Internal for NoteArchive {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Upkeep, Shards::All, Cost::Small, Space::NotNeeded).leaders_own(), Scope::Shard)
+        (Properties::new(Cause::Maintenance, Shards::All, Cost::Small, Space::NotNeeded).leaders_own(), Scope::Shard)
     }
 }
 

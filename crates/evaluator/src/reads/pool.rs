@@ -14,20 +14,20 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// Number of concurrent reads for each core. With two, another read can use the core while one waits for the disk.
 const READS_PER_CORE: usize = 2;
 
-/// The places of a pool. Anybody may take the first half of them. Beyond that, each user gets one at a time, so that no user takes all.
-struct Places {
+/// A pool's permits. Anybody may take the first half of them. Beyond that, each user gets one at a time, so that no user takes all.
+struct FairSemaphore {
     all: Arc<Semaphore>,
     reserved: usize,
-    /// For each user with a read that waits for a reserved place or has one, the right to it.
+    /// For each user with a read that waits for a reserved permit or has one, the right to it.
     users: Mutex<BTreeMap<Vec<u8>, Weak<Semaphore>>>,
 }
 
-impl Places {
+impl FairSemaphore {
     fn new(count: usize) -> Self {
-        Places { all: Arc::new(Semaphore::new(count)), reserved: count / 2, users: Mutex::default() }
+        FairSemaphore { all: Arc::new(Semaphore::new(count)), reserved: count / 2, users: Mutex::default() }
     }
 
-    async fn take(&self, user: &[u8]) -> Result<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>), Failure> {
+    async fn acquire(&self, user: &[u8]) -> Result<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>), Failure> {
         let mut right = None;
         if self.all.available_permits() <= self.reserved {
             right = Some(self.right_of(user).acquire_owned().await.map_err(Failure::internal)?);
@@ -51,7 +51,7 @@ impl Places {
 pub(crate) struct ReadPool<T> {
     /// The name for this kind of read in messages, for example "call".
     what: &'static str,
-    places: Places,
+    permits: FairSemaphore,
     /// The objects that no read is using. There are never more than the maximum number of concurrent reads.
     idle: Arc<Mutex<Vec<T>>>,
 }
@@ -59,7 +59,7 @@ pub(crate) struct ReadPool<T> {
 impl<T: Send + 'static> ReadPool<T> {
     pub(crate) fn new(what: &'static str) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        ReadPool { what, places: Places::new(cores.max(2) * READS_PER_CORE), idle: Arc::default() }
+        ReadPool { what, permits: FairSemaphore::new(cores.max(2) * READS_PER_CORE), idle: Arc::default() }
     }
 
     /// Reads this node's newest state. Uses an idle `T`, or creates one with `make` if none is idle. Waits for its turn until the deadline.
@@ -79,13 +79,13 @@ impl<T: Send + 'static> ReadPool<T> {
             let problem = format!("the deadline passed while the {what} waited for its turn");
             Failure::new(Reason::DeadlineExceeded, problem)
         };
-        let waiting = tokio::time::timeout_at(deadline, self.places.take(user));
-        let place = waiting.await.map_err(|_| late())??;
+        let waiting = tokio::time::timeout_at(deadline, self.permits.acquire(user));
+        let permit = waiting.await.map_err(|_| late())??;
         let kept = self.idle.lock().pop();
         let mut tool = kept.map_or_else(make, Ok)?;
         let (state, idle) = (shard.state().clone(), self.idle.clone());
         let answered = threads::spawn_blocking(move || {
-            let _place = place;
+            let _permit = permit;
             let pinned = state.pin();
             let snapshot = pinned.snapshot().map_err(Failure::internal);
             let outcome = snapshot.and_then(|snapshot| read(&mut tool, &SnapshotView(snapshot, state.cipher())));
@@ -103,10 +103,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_user_does_not_take_all_places() {
-        let places = Places::new(4);
-        let ada: Vec<_> = (0..10).filter_map(|_| places.take(b"ada").now_or_never()).collect();
+    async fn one_user_does_not_take_all_permits() {
+        let permits = FairSemaphore::new(4);
+        let ada: Vec<_> = (0..10).filter_map(|_| permits.acquire(b"ada").now_or_never()).collect();
         assert_eq!(ada.len(), 3);
-        assert!(places.take(b"bob").now_or_never().is_some());
+        assert!(permits.acquire(b"bob").now_or_never().is_some());
     }
 }

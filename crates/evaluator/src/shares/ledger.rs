@@ -30,13 +30,13 @@ const LIGHTER: f64 = 0.25;
 /// A user is a debtor of its account if it has caused this part of the account's load. More debtors than this are not told apart.
 const DEBTOR_PART: f64 = 0.125;
 const DEBTORS_MAX: usize = 8;
-/// If an account has no place left, this many of its users may still run one request each.
-const SPARE_PLACES: usize = 8;
+/// If an account has no permit left, this many of its users may still run one request each.
+const SPARE_PERMITS: usize = 8;
 /// A tenant still counts as active this long after its last request.
 const ACTIVE: Duration = Duration::from_millis(50);
 /// While others are busy, a tenant may have this many requests running, divided by the number of the others.
 const RUNNING_SHARED: f64 = 64.0;
-/// Nobody knows yet how slow a new caller's requests are. So it begins with one place, and gets another for this many recent requests.
+/// Nobody knows yet how slow a new caller's requests are. So it begins with one permit, and gets another for this many recent requests.
 const REQUESTS_PER_PLACE: f64 = 16.0;
 /// The time over which rates are averaged, in seconds.
 const AVERAGED_S: f64 = 10.0;
@@ -73,7 +73,7 @@ pub(super) struct Tenant {
     /// The users who have caused much of an account's debt, and when the rest of the debt will be paid.
     debtors: Vec<u64>,
     rest_paid_at: Option<Instant>,
-    /// Number of running requests that have one of the [`SPARE_PLACES`].
+    /// Number of running requests that have one of the [`SPARE_PERMITS`].
     pub(super) spare_taken: usize,
     /// Whether the debt has exceeded the credit since the tenant was last idle.
     is_heavy: bool,
@@ -162,9 +162,9 @@ impl Ledger {
         }
     }
 
-    /// Whether an account has a spare place for a user who has nothing running.
-    pub(super) fn has_spare_place(&self, id: u64) -> bool {
-        self.tenants.get(&id).is_none_or(|account| account.spare_taken < SPARE_PLACES)
+    /// Whether an account has a spare permit for a user who has nothing running.
+    pub(super) fn has_spare_permit(&self, id: u64) -> bool {
+        self.tenants.get(&id).is_none_or(|account| account.spare_taken < SPARE_PERMITS)
     }
 
     /// Whether a tenant has no running request.
@@ -192,8 +192,8 @@ impl Ledger {
         self.tenants.get(&id).map_or(0.0, |tenant| tenant.sums.load_s)
     }
 
-    /// Whether a tenant may start another request. With `places`, it may take that many, and otherwise about as many as the others have.
-    pub(super) fn has_place(&self, id: u64, places: Option<usize>) -> bool {
+    /// Whether a tenant may start another request. With `permits`, it may take that many, and otherwise about as many as the others have.
+    pub(super) fn has_permit(&self, id: u64, permits: Option<usize>) -> bool {
         let Some(tenant) = self.tenants.get(&id).filter(|tenant| tenant.running > 0) else { return true };
         let others = self.crowd - 1.0;
         if others < 0.5 {
@@ -203,7 +203,7 @@ impl Ledger {
         let earned = 1.0 + tenant.sums.requests / REQUESTS_PER_PLACE;
         let shared = || (RUNNING_SHARED / others.max(1.0)).max(2.0 * running_of_another).min(earned) as usize;
         let is_paying = tenant.is_heavy && tenant.paid_at.is_some_and(|at| at > tenant.seen);
-        !is_paying && tenant.running < places.unwrap_or_else(shared)
+        !is_paying && tenant.running < permits.unwrap_or_else(shared)
     }
 
     pub(super) fn begin(&mut self, id: u64, name: &[u8], now: Instant) {
@@ -308,23 +308,23 @@ mod tests {
     #[test]
     fn a_tenant_takes_all_places_only_while_it_is_alone() {
         let now = Instant::now();
-        for (others, places) in [(0, 1000), (1, 64), (16, 4), (64, 2)] {
+        for (others, permits) in [(0, 1000), (1, 64), (16, 4), (64, 2)] {
             let mut ledger = crowded(others, now);
             let mut taken = 0;
-            while taken < 1000 && ledger.has_place(0, None) {
+            while taken < 1000 && ledger.has_permit(0, None) {
                 ledger.begin(0, b"", now);
                 taken += 1;
             }
-            assert_eq!(taken, places, "{others} others");
+            assert_eq!(taken, permits, "{others} others");
         }
     }
 
     #[test]
-    fn a_new_caller_begins_with_one_place() {
+    fn a_new_caller_begins_with_one_permit() {
         let now = Instant::now();
         let mut ledger = crowded(4, now);
         ledger.begin(99, b"", now);
-        assert!(!ledger.has_place(99, None) && ledger.has_place(99, Some(100)));
+        assert!(!ledger.has_permit(99, None) && ledger.has_permit(99, Some(100)));
     }
 
     #[test]

@@ -30,8 +30,8 @@ const READ_BYTE_NS: u64 = 3;
 const CHARGED_FROM_BYTES: usize = 32 * 1024;
 /// Maximum number of one tenant's requests that wait for their turn.
 const WAITING_MAX: usize = 256;
-/// How often the first waiting request checks for a free place.
-const PLACE_POLL: Duration = Duration::from_millis(1);
+/// How often the first waiting request checks for a free permit.
+const PERMIT_POLL: Duration = Duration::from_millis(1);
 /// A refusal leaves this long before the deadline, so that it arrives in time.
 const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
 const CALLERS: usize = 0;
@@ -83,7 +83,7 @@ pub struct Shares {
     /// Whether tenants wait for each other. Quotas hold either way.
     is_fair: bool,
     /// How many requests one user may have running while others are busy.
-    user_places: usize,
+    user_permits: usize,
 }
 
 /// A tenant's id in each ledger in which a request counts.
@@ -93,7 +93,7 @@ type Ids = [Option<u64>; 2];
 pub struct Running {
     shares: Arc<Shares>,
     ids: Ids,
-    /// Whether it has one of its account's spare places.
+    /// Whether it has one of its account's spare permits.
     is_spare: bool,
 }
 
@@ -123,7 +123,7 @@ impl Shares {
             ledgers: Mutex::default(),
             hasher: DefaultHashBuilder::default(),
             is_fair,
-            user_places: mailbox_commands.div_ceil(2),
+            user_permits: mailbox_commands.div_ceil(2),
         }
     }
 
@@ -144,17 +144,17 @@ impl Shares {
             return None;
         }
         if let Some((kind, id, debt)) = debt(ledgers, ids, now) {
-            return Some((kind, id, debt.max(PLACE_POLL)));
+            return Some((kind, id, debt.max(PERMIT_POLL)));
         }
         let (kind, id) = tenants(ids).find_map(|(kind, id)| match ids[USERS] {
-            _ if ledgers[kind].has_place(id, (kind == USERS).then_some(self.user_places)) => None,
-            // Another user may have taken all places of the account.
+            _ if ledgers[kind].has_permit(id, (kind == USERS).then_some(self.user_permits)) => None,
+            // Another user may have taken all permits of the account.
             Some(user) if kind == CALLERS && claim.is_confined() => {
-                (!(ledgers[USERS].is_idle(user) && ledgers[CALLERS].has_spare_place(id))).then_some((USERS, user))
+                (!(ledgers[USERS].is_idle(user) && ledgers[CALLERS].has_spare_permit(id))).then_some((USERS, user))
             }
             _ => Some((kind, id)),
         })?;
-        Some((kind, id, PLACE_POLL))
+        Some((kind, id, PERMIT_POLL))
     }
 
     /// Waits for a request's turn.
@@ -268,7 +268,7 @@ impl Shares {
             tenant.allowances[REQUESTS].iter_mut().for_each(|(_, left)| left.take(1.0, now));
         }
         let is_spare = claim.is_confined()
-            && matches!(ids, [Some(account), Some(user)] if ledgers[USERS].is_idle(user) && !ledgers[CALLERS].has_place(account, None));
+            && matches!(ids, [Some(account), Some(user)] if ledgers[USERS].is_idle(user) && !ledgers[CALLERS].has_permit(account, None));
         if let (true, Some(account)) = (is_spare, ids[CALLERS]) {
             ledgers[CALLERS].tenant(account, claim.user, now).spare_taken += 1;
         }
@@ -461,7 +461,7 @@ mod tests {
         let _ada: Vec<_> = (0..20).map(|_| enter("ada")).collect();
         assert!(!shares.has_room(&token("ada")) && shares.has_room(&token("bob")));
         let others: Vec<_> = (0..8).map(|user| enter(&format!("user{user}"))).collect();
-        assert!(!shares.has_room(&token("bob")), "the spare places are bounded");
+        assert!(!shares.has_room(&token("bob")), "the spare permits are bounded");
         drop(others);
         assert!(shares.has_room(&token("bob")));
     }

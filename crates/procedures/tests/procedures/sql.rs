@@ -15,10 +15,10 @@ use cirrus_proto::{Failure, Reason};
 use crate::shard::{AMPLE_CPU, ELSEWHERE, Shard, failed};
 
 /// The requests so far, as text.
-type Asked = Rc<RefCell<Vec<String>>>;
+type Statements = Rc<RefCell<Vec<String>>>;
 
 /// Answers each statement with one row, which contains its parameters in the columns `a`, `b`, ….
-struct Echo(Asked);
+struct Echo(Statements);
 
 impl SqlDatabases for Echo {
     fn run(&mut self, transaction: &mut Transaction<'_>, request: SqlRequest<'_>) -> SqlOutcome {
@@ -81,15 +81,15 @@ fn echo(statement: &SqlStatement) -> SqlResult {
     SqlResult { columns, rows, affected_rows: 3, last_insert_rowid: i64::MAX }
 }
 
-fn shard_within(limits: Limits) -> (Shard, Asked) {
+fn shard_within(limits: Limits) -> (Shard, Statements) {
     let mut shard = Shard::with_limits(limits);
-    let asked = Asked::default();
+    let asked = Statements::default();
     shard.databases = Some(Box::new(Echo(asked.clone())));
     shard.key = Bytes::from_static(b"{ada}.visits");
     (shard, asked)
 }
 
-fn shard() -> (Shard, Asked) {
+fn shard() -> (Shard, Statements) {
     shard_within(Limits::DEFAULT)
 }
 
@@ -173,7 +173,7 @@ fn a_user_of_another_shard_is_refused() {
     // All keys belong to the test's shard, except those with this prefix.
     assert!(ELSEWHERE.starts_with(b"elsewhere"));
     let mut shard = Shard::new();
-    let asked = Asked::default();
+    let asked = Statements::default();
     shard.databases = Some(Box::new(Echo(asked.clone())));
     let (reason, _) = failed(shard.run("sql.exec({dbname = 'd', user = 'x'}, 'x')"));
     assert_eq!(reason, Reason::ProcedureReturnedNothing);

@@ -178,7 +178,7 @@ impl Contacts {
                 incoming_silent_ms: silent_ms(&contact.incoming),
                 outgoing_broken: contact.outgoing.is_broken,
                 incoming_broken: contact.incoming.is_broken,
-                mended: contact.probation.is_pausing(now),
+                repaired: contact.probation.is_pausing(now),
                 leads: match self.way_to(node_id, now) == Way::Direct && misses(node_id) {
                     true => leads(node_id),
                     false => BTreeMap::new(),
@@ -223,7 +223,7 @@ impl Contacts {
             let broken = (contact.outgoing.is_broken, contact.incoming.is_broken);
             add(self.own_id, node_id, broken, contact.probation.is_pausing(now));
             for third in contact.recent_report(now).iter().flat_map(|(_, report)| report) {
-                add(node_id, third.node_id, (third.outgoing_broken, third.incoming_broken), third.mended);
+                add(node_id, third.node_id, (third.outgoing_broken, third.incoming_broken), third.repaired);
             }
         }
         for cut_off_id in found.cut_off_from(self.own_id) {

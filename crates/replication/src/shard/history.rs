@@ -105,7 +105,7 @@ fn proposal_in(encoded: &EncodedEntry) -> Result<Option<Proposal>, Failure> {
 
 /// Whether readers get to see a proposal.
 fn is_history(proposal: &Proposal) -> bool {
-    proposal.new_shard_head.is_some() || proposal.commands.iter().any(|command| command.cause() != Cause::Upkeep)
+    proposal.new_shard_head.is_some() || proposal.commands.iter().any(|command| command.cause() != Cause::Maintenance)
 }
 
 fn read(log: &ShardLog, cursor: &LogCursor, applied: u64) -> Result<LogSegment, Failure> {
@@ -192,7 +192,7 @@ mod tests {
         log.begin_replica(1, Box::new(drop)).unwrap();
         // Entry N has sequence N in term 2, and the time 10 * N. The last one is no change.
         let encode = |index: u64| {
-            let cause = if index == 30 { Cause::Upkeep } else { Cause::Put };
+            let cause = if index == 30 { Cause::Maintenance } else { Cause::Put };
             let commands = vec![CommandRecord { cause: cause.into(), ..CommandRecord::default() }];
             let proposal = Proposal { term: 2, sequence: index, clock_ms: 10 * index, commands, ..Proposal::default() };
             let payload = Some(entry::Payload::Proposal(proposal.encode_to_vec().into()));
