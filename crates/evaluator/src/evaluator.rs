@@ -16,7 +16,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::CallResponse;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_replication::{Evaluated, Evaluator, Preparation, Prepared, Stopped, ThreadKind};
 
 use self::yielding::Attempt;
@@ -202,7 +202,7 @@ impl ShardEvaluator {
         if must_be_brief {
             transaction.limit_reads(SHARED_READ_BYTES_MAX);
         }
-        let outcome = match brings_rights && command.caller.is_none() {
+        let outcome = match brings_rights && matches!(command.principal(), Principal::Cluster) {
             true => self.run_unguarded(command, transaction, thread),
             false if yielding::may_yield(command) => self.run_in_slice(command, transaction, thread),
             false => self.run_guarded(command, transaction, thread),

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use cirrus_access::{Action, Resource, needs};
 use cirrus_engine::{Cost, Transaction, describe};
-use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::Command;
+use cirrus_proto::{Principal, Reason};
 use cirrus_replication::{Evaluated, Stopped, ThreadKind};
 
 use super::ShardEvaluator;
@@ -26,7 +26,9 @@ impl ShardEvaluator {
             }
             other => other?,
         };
-        let Some(caller) = &command.caller else { return self.run_unguarded(command, transaction, thread) };
+        let Principal::Client(caller) = command.principal() else {
+            return self.run_unguarded(command, transaction, thread);
+        };
         self.rights.check_quietly(&policy, caller, |check| needs::of_command(command, check))?;
         let (claim, before) = (Claim::of_command(command), transaction.savepoint());
         let mut evaluated = if is_measured(command, thread) {

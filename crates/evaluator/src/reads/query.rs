@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use cirrus_access::{Action, Resource, needs};
 use cirrus_engine::{ExpiryCheck, Source, View, describe_query, get, shard_scan, slots_of_query};
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::query::Kind;
 use cirrus_proto::internal::v1::{Query, QueryResult, ScheduleList, ScheduleProgressResult, query_result};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
     GetLibraryResponse, ReadConsistency, SqlDbfileRange, SqlGetSchemaResponse, SqlListSchemasResponse,
 };
+use cirrus_proto::{Failure, Principal};
 use cirrus_replication::{MemoryView, Shard, SnapshotView};
 use prost::Message as _;
 use tokio::time::Instant;
@@ -41,7 +41,7 @@ impl Reader {
         let _running = self.shares.enter(claim, &self.rights.policy(), deadline).await?;
         await_consistency(shard, query.consistency(), deadline).await?;
         let mut checked = None;
-        if let Some(caller) = &query.caller {
+        if let Principal::Client(caller) = query.principal() {
             let policy = self.rights.for_read(shard, query.consistency(), deadline).await?;
             self.rights.check_quietly(&policy, caller, |check| needs::of_query(query, check))?;
             checked = Some((caller, policy));
