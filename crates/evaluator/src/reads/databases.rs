@@ -128,7 +128,17 @@ fn answer(
             Ok(query_result::Kind::SqlDescribe(description_message(databases.describe(view, &id)?)))
         }
         query::Kind::SqlList(request) => Ok(query_result::Kind::SqlList(list(view, request, databases.limits())?)),
-        _ => Err(Failure::internal("the query is none of SQL's")),
+        query::Kind::Get(_)
+        | query::Kind::Scan(_)
+        | query::Kind::ListLibraries(_)
+        | query::Kind::GetLibrary(_)
+        | query::Kind::ListLibraryVersions(_)
+        | query::Kind::Call(_)
+        | query::Kind::ListSchedules(_)
+        | query::Kind::ScheduleProgress(_)
+        | query::Kind::SqlGetSchema(_)
+        | query::Kind::SqlListSchemas(_)
+        | query::Kind::SqlGetSphivedbSettings(_) => Err(Failure::internal("the query reads no database")),
     }
 }
 
