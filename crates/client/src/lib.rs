@@ -34,6 +34,7 @@ mod batch;
 mod call;
 mod client;
 mod config;
+mod conversion;
 mod credentials;
 mod entry;
 mod error;

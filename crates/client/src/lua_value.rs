@@ -6,6 +6,7 @@ use bytes::Bytes;
 use cirrus_proto::v1::lua_value::Kind;
 use cirrus_proto::v1::{self, LuaList, LuaMap, LuaMapEntry, LuaNil};
 
+use crate::conversion::impl_from;
 use crate::entry::owned;
 
 /// An argument or the result of a procedure. Tables may be nested 24 levels deep.
@@ -93,17 +94,8 @@ impl LuaValue {
     }
 }
 
-macro_rules! conversions {
-    ($($type:ty => $variant:ident($convert:path),)*) => {$(
-        impl From<$type> for LuaValue {
-            fn from(value: $type) -> Self {
-                LuaValue::$variant($convert(value))
-            }
-        }
-    )*};
-}
-
-conversions! {
+impl_from! {
+    LuaValue;
     bool => Boolean(Into::into),
     i32 => Integer(Into::into),
     u32 => Integer(Into::into),

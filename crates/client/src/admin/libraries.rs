@@ -3,15 +3,15 @@
 use bytes::Bytes;
 use cirrus_proto::v1::{
     ActivateLibraryRequest, ActivateLibraryResponse, DeleteLibraryRequest, DeleteScheduleRequest,
-    DeleteScheduleResponse, GetLibraryRequest, GetLibraryResponse, KillCallRequest, Library, LibraryLimits,
-    ListLibrariesRequest, ListLibrariesResponse, ListLibraryVersionsRequest, ListLibraryVersionsResponse,
-    ListRunningCallsRequest, ListRunningCallsResponse, ListSchedulesRequest, ListSchedulesResponse,
-    RollbackLibraryRequest, RollbackLibraryResponse, ScheduleProcedureRequest, ScheduleProcedureResponse,
-    SetLibraryLimitsRequest, UploadLibraryRequest, UploadLibraryResponse,
+    DeleteScheduleResponse, FollowLogsRequest, GetLibraryRequest, GetLibraryResponse, KillCallRequest, Library,
+    LibraryLimits, ListLibrariesRequest, ListLibrariesResponse, ListLibraryVersionsRequest,
+    ListLibraryVersionsResponse, ListRunningCallsRequest, ListRunningCallsResponse, ListSchedulesRequest,
+    ListSchedulesResponse, RollbackLibraryRequest, RollbackLibraryResponse, ScheduleProcedureRequest,
+    ScheduleProcedureResponse, SetLibraryLimitsRequest, UploadLibraryRequest, UploadLibraryResponse,
 };
 use tonic::Code;
 
-use super::Admin;
+use super::{Admin, Logs};
 use crate::ClientError;
 
 impl Admin<'_> {
@@ -101,6 +101,12 @@ impl Admin<'_> {
         request: ScheduleProcedureRequest,
     ) -> Result<ScheduleProcedureResponse, ClientError> {
         self.raw.send(request).await
+    }
+
+    /// Reads the log lines of procedures on all nodes. This client's timeout only limits the search for a node that serves the stream, not
+    /// the stream itself.
+    pub fn follow_logs(self, request: FollowLogsRequest) -> Logs {
+        Logs::new(self.raw.clone(), request)
     }
 
     /// Returns every schedule, with the time of its next run and the result of its last one.

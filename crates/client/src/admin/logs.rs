@@ -13,7 +13,6 @@ use tokio::time::{Instant, timeout};
 use tonic::{Request, Streaming};
 use tonic_prost::ProstCodec;
 
-use super::Admin;
 use crate::ClientError;
 use crate::raw::RawClient;
 use crate::transport::attempt::grpc;
@@ -43,11 +42,9 @@ pub struct Logs {
     events: BoxStream<'static, Result<LogEvent, ClientError>>,
 }
 
-impl Admin<'_> {
-    /// Reads the log lines of procedures on all nodes. This client's timeout only limits the search for a node that serves the stream, not
-    /// the stream itself.
-    pub fn follow_logs(self, request: FollowLogsRequest) -> Logs {
-        let progress = Progress { client: self.raw.clone(), request, open: None, ended: false };
+impl Logs {
+    pub(super) fn new(client: RawClient, request: FollowLogsRequest) -> Logs {
+        let progress = Progress { client, request, open: None, ended: false };
         Logs { events: stream::unfold(progress, Progress::next).boxed() }
     }
 }

@@ -4,6 +4,8 @@ use bytes::Bytes;
 use cirrus_proto::v1::sql_cell::Kind;
 use cirrus_proto::v1::{SqlCell, SqlNull};
 
+use crate::conversion::impl_from;
+
 /// A value of one of SQLite's five types.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
@@ -52,17 +54,8 @@ impl Value {
     }
 }
 
-macro_rules! conversions {
-    ($($type:ty => $variant:ident($convert:path),)*) => {$(
-        impl From<$type> for Value {
-            fn from(value: $type) -> Self {
-                Value::$variant($convert(value))
-            }
-        }
-    )*};
-}
-
-conversions! {
+impl_from! {
+    Value;
     bool => Integer(Into::into),
     i32 => Integer(Into::into),
     u32 => Integer(Into::into),

@@ -47,41 +47,26 @@ pub trait UnaryRequest: prost::Message + Clone + 'static {
 
 macro_rules! unary {
     (read $request:ty => $response:ty, $path:literal, $route:expr) => {
-        impl UnaryRequest for $request {
-            type Response = $response;
-            const PATH: &'static str = $path;
-            fn route(&self) -> Route<'_> {
-                let route: fn(&$request) -> Route<'_> = $route;
-                route(self)
-            }
-            fn request_id(&mut self) -> Option<&mut Option<RequestId>> {
-                None
-            }
-        }
+        unary!(@ $request, $response, $path, $route, false, |_| None);
     };
     (slow $request:ty => $response:ty, $path:literal) => {
-        impl UnaryRequest for $request {
-            type Response = $response;
-            const PATH: &'static str = $path;
-            const IS_SLOW: bool = true;
-            fn route(&self) -> Route<'_> {
-                Route::Any
-            }
-            fn request_id(&mut self) -> Option<&mut Option<RequestId>> {
-                None
-            }
-        }
+        unary!(@ $request, $response, $path, |_| Route::Any, true, |_| None);
     };
     (write $request:ty => $response:ty, $path:literal, $route:expr) => {
+        unary!(@ $request, $response, $path, $route, false, |request| Some(&mut request.request_id));
+    };
+    (@ $request:ty, $response:ty, $path:literal, $route:expr, $is_slow:literal, $id:expr) => {
         impl UnaryRequest for $request {
             type Response = $response;
             const PATH: &'static str = $path;
+            const IS_SLOW: bool = $is_slow;
             fn route(&self) -> Route<'_> {
                 let route: fn(&$request) -> Route<'_> = $route;
                 route(self)
             }
             fn request_id(&mut self) -> Option<&mut Option<RequestId>> {
-                Some(&mut self.request_id)
+                let id: fn(&mut $request) -> Option<&mut Option<RequestId>> = $id;
+                id(self)
             }
         }
     };
