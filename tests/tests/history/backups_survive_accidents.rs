@@ -10,7 +10,7 @@ use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::set;
 use cirrus_tests::wait::eventually;
 
-use crate::operators_see_what_is_wrong::wait_for_warning;
+use crate::cluster::operators_see_what_is_wrong::wait_for_warning;
 
 async fn fill_disks(cluster: &TestCluster) -> Result<()> {
     let client = cluster.client(true).await?;

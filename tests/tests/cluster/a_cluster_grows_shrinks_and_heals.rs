@@ -12,7 +12,7 @@ use cirrus_tests::steady_load::SteadyLoad;
 use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
 
-use crate::operators_see_what_is_wrong::wait_for_warning;
+use super::operators_see_what_is_wrong::wait_for_warning;
 
 /// Waits until the data is spread evenly over the nodes that run.
 async fn wait_even(cluster: &TestCluster) -> Result<()> {

@@ -10,7 +10,7 @@ use cirrus_tests::placement::set;
 use cirrus_tests::wait::{PATIENCE, eventually, within};
 use cirrus_tests::writers::Writers;
 
-use crate::a_node_starts_only_on_its_own_data::copy;
+use crate::cluster::a_node_starts_only_on_its_own_data::copy;
 
 const URL: &str = "s3://bucket/cluster";
 

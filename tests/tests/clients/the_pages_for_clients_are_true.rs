@@ -10,7 +10,7 @@ use cirrus_tests::outcome::TestResult;
 use cirrus_tests::python::{program, run, with_cirrus, with_grpc};
 use tokio::process::Command;
 
-use crate::a_python_program_counts_through_a_failover::counts_through_a_failover;
+use super::a_python_program_counts_through_a_failover::counts_through_a_failover;
 
 fn page(name: &str) -> PathBuf {
     program("../../docs").join(name)

@@ -65,7 +65,7 @@ impl Api {
                 methods.extend(service.method.iter().map(|one| (path(one.name()), one.input_type().to_owned())));
             }
         }
-        let internal = include_str!("../../proto/cirrus/internal/v1/node.proto").split("  rpc ").skip(1);
+        let internal = include_str!("../../../proto/cirrus/internal/v1/node.proto").split("  rpc ").skip(1);
         let names = internal.filter_map(|rest| Some(rest.split_once('(')?.0));
         methods.extend(names.map(|name| (format!("/cirrus.internal.v1.Node/{name}"), name.to_owned())));
         Ok(Api { methods, messages })

@@ -11,7 +11,7 @@ use cirrus_tests::outcome::TestResult;
 use cirrus_tests::steady_load::SteadyLoad;
 use cirrus_tests::wait::eventually;
 
-use crate::a_stop_loses_nothing::pinned;
+use crate::replication::a_stop_loses_nothing::pinned;
 
 /// Starts a cluster of the last release, and returns it with that binary.
 async fn old_cluster(config: &str) -> Result<(TestCluster, PathBuf)> {

@@ -51,7 +51,7 @@ async fn the_page_for_rust_runs() -> TestResult {
 async fn the_examples_of_the_methods_run() -> TestResult {
     let cluster = TestCluster::of_any_size().await?;
     let client = cluster.client(true).await?;
-    client.admin().upload_library("counters", include_str!("../../docs/examples/counters.lua")).await?;
+    client.admin().upload_library("counters", include_str!("../../../docs/examples/counters.lua")).await?;
     let examples: Vec<_> = examples().into_iter().filter(|example| example.runs).collect();
     assert!(examples.len() > 20, "only {} examples were found", examples.len());
     for Example { origin, code, .. } in examples {

@@ -9,8 +9,8 @@ use cirrus_tests::cluster::{ClusterOptions, Fault, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
 
-use crate::a_node_starts_only_on_its_own_data::copy;
-use crate::operators_see_what_is_wrong::wait_for_warning;
+use super::a_node_starts_only_on_its_own_data::copy;
+use super::operators_see_what_is_wrong::wait_for_warning;
 
 /// How each row of the page's table begins, and its test.
 const REMEDIES: [(&str, &str); 19] = [
@@ -41,7 +41,7 @@ fn every_row_of_the_page_has_a_test() -> TestResult {
     let page = std::fs::read_to_string(here.join("../docs/operations.md"))?;
     let table = page.split_once("| event | consequence | solution |").context("the table")?.1;
     let rows: Vec<&str> = table.lines().skip(2).map_while(|line| line.strip_prefix("| ")).collect();
-    let sources = std::fs::read_dir(here.join("tests"))?.map(|entry| std::fs::read_to_string(entry?.path()));
+    let sources = cirrus_tests::backups::files_below(&here.join("tests"))?.into_iter().map(std::fs::read_to_string);
     let sources: String = sources.collect::<Result<_, _>>()?;
     assert_eq!(rows.len(), REMEDIES.len());
     for (row, (event, test)) in rows.into_iter().zip(REMEDIES) {

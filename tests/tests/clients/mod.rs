@@ -1,0 +1,9 @@
+//! The clients for Rust and Python, and the HTTP API.
+
+mod a_python_program_counts_through_a_failover;
+mod http_conditions_and_ranges_follow_the_standard;
+mod keys_and_procedures_over_http;
+mod python_client_by_reflection;
+mod the_pages_for_clients_are_true;
+mod the_python_package_serves_programs;
+mod the_rust_client_serves_programs;

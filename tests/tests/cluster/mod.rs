@@ -1,0 +1,11 @@
+//! Operators change, watch and upgrade a cluster while it serves.
+
+mod a_cluster_grows_shrinks_and_heals;
+pub(crate) mod a_node_starts_only_on_its_own_data;
+mod a_shard_requires_no_catalog_that_never_was;
+mod a_trace_follows_a_request;
+mod an_upgrade_goes_node_by_node;
+mod every_remedy_works;
+mod nodes_know_whom_they_reach;
+pub(crate) mod operators_see_what_is_wrong;
+mod shards_split_while_they_serve;

@@ -1,0 +1,12 @@
+//! Rights, encryption, and callers who mean harm.
+
+mod an_erased_user_is_gone;
+mod callers_that_take_too_much_harm_nobody;
+mod certificates_need_no_care;
+mod hostile_input_is_survived;
+mod keys_and_certificates_survive_accidents;
+mod nobody_takes_more_than_a_share;
+mod other_sites_pages_reach_no_database;
+mod readers_that_stand_still_hold_nobody_up;
+mod roles_decide_who_may_do_what;
+mod strangers_change_nothing;

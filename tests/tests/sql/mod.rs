@@ -1,0 +1,15 @@
+//! A SQLite database for each user.
+
+mod a_procedure_changes_databases_and_keys_together;
+mod a_small_insert_replicates_little;
+mod databases_are_measured;
+mod databases_come_and_go_unchanged;
+mod databases_survive_their_leaders;
+mod every_user_has_databases;
+mod large_results_stream;
+mod moving_in_takes_one_command;
+mod requests_to_databases_are_counted;
+mod schemas_reach_every_database;
+mod sphivedb_answers_by_the_byte;
+mod sphivedb_clients_work_unchanged;
+mod the_sql_of_a_cluster_is_sqlites;
