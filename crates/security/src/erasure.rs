@@ -13,9 +13,7 @@ use cirrus_engine::tables::{self, UserData, user_of_entry};
 use cirrus_engine::{ShardHead, effect, erasures};
 use cirrus_evaluator::Evaluators;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{
-    Command, Effect, ReadState, RemoveErased, StoredEncryption, Table, history_request, reply,
-};
+use cirrus_proto::internal::v1::{Command, Effect, ReadState, RemoveErased, StoredEncryption, Table, reply};
 use cirrus_proto::v1::{EraseUsersRequest, EraseUsersResponse, SlotRange};
 use cirrus_proto::{Failure, routing};
 use futures::future::BoxFuture;
@@ -107,8 +105,7 @@ impl Erasure {
             while let Some(start) = next_key {
                 let request =
                     ReadState { table: Table::Sql.into(), start, users: vec![user.clone()], with_pages: false };
-                let answer = self.reader.ask_leader(end.shard_id, history_request::Kind::ReadState(request)).await?;
-                let page = answer.page.unwrap_or_default();
+                let page = self.reader.read_state(end.shard_id, request).await?;
                 if !page.pairs.is_empty() {
                     return Ok(true);
                 }
@@ -153,12 +150,7 @@ impl Erasure {
             let mut next_key = Some(Bytes::from_static(erasures::PREFIX));
             while let Some(start) = next_key.filter(|key| key.starts_with(erasures::PREFIX)) {
                 let request = ReadState { table: Table::Meta.into(), start, ..ReadState::default() };
-                let page = self
-                    .reader
-                    .ask_leader(shard_id, history_request::Kind::ReadState(request))
-                    .await?
-                    .page
-                    .unwrap_or_default();
+                let page = self.reader.read_state(shard_id, request).await?;
                 stored.extend(page.pairs.iter().filter_map(erasures::stored_by));
                 next_key = page.next_key;
             }
@@ -169,8 +161,7 @@ impl Erasure {
     /// Asks a shard's leader whether it still has data of other shards.
     async fn has_leftovers(&self, shard_id: u32) -> Result<bool, Failure> {
         let request = ReadState { table: Table::Meta.into(), start: ShardHead::KEY.into(), ..ReadState::default() };
-        let page =
-            self.reader.ask_leader(shard_id, history_request::Kind::ReadState(request)).await?.page.unwrap_or_default();
+        let page = self.reader.read_state(shard_id, request).await?;
         let head = page.pairs.first().map(ShardHead::stored_by).transpose()?.flatten();
         Ok(head.and_then(|head| head.own_slots).is_some_and(|own| own.has_leftovers))
     }
@@ -185,8 +176,7 @@ impl Erasure {
             let mut next_key = Some(Bytes::new());
             while let Some(start) = next_key {
                 let request = ReadState { table: table.into(), start, users: users.to_vec(), with_pages: true };
-                let answer = self.reader.ask_leader(shard_id, history_request::Kind::ReadState(request)).await?;
-                let page = answer.page.unwrap_or_default();
+                let page = self.reader.read_state(shard_id, request).await?;
                 let mut by_user: BTreeMap<Vec<u8>, Vec<Effect>> = BTreeMap::new();
                 for pair in &page.pairs {
                     let user = user_of_entry(table, &pair.key, true).unwrap_or_default().into_owned();

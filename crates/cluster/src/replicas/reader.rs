@@ -174,6 +174,11 @@ impl ReplicaReader {
         self.router.with_leader(shard_id, deadline, ask).await
     }
 
+    /// Reads one page of a shard's state from its leader.
+    pub async fn read_state(&self, shard_id: u32, request: ReadState) -> Result<StatePage, Failure> {
+        Ok(self.ask_leader(shard_id, Kind::ReadState(request)).await?.page.unwrap_or_default())
+    }
+
     /// Asks this node's replica, the leader and the other voters in turn, until one can answer.
     pub async fn ask_replicas(&self, shard_id: u32, kind: Kind) -> Result<HistoryAnswer, Failure> {
         let ask = |node: Recipient| {

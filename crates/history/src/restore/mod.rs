@@ -19,7 +19,7 @@ use cirrus_engine::{MemoryView, ShardHead, effect, revisions, schedules, session
 use cirrus_evaluator::catalog::{self};
 use cirrus_proto::internal::v1::effect::Change;
 use cirrus_proto::internal::v1::{
-    Effect, LogCursor, ReadState, SecurityRecord, ShardBackup, StoredAccess, StoredEncryption, Table, history_request,
+    Effect, LogCursor, ReadState, SecurityRecord, ShardBackup, StoredAccess, StoredEncryption, Table,
 };
 use cirrus_proto::v1::{Origin, RestoreRequest, SlotRange};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
@@ -167,8 +167,8 @@ impl ClusterRestore {
         let of_data = (1..=self.router.shard_count())
             .flat_map(|shard_id| tables::with_user_data().map(move |table| (shard_id, table)));
         for (shard_id, table) in of_data.chain([(CATALOG_SHARD, Table::Catalog)]).collect::<Vec<_>>() {
-            let request = history_request::Kind::ReadState(ReadState { table: table.into(), ..ReadState::default() });
-            let pairs = self.reader.ask_leader(shard_id, request).await?.page.unwrap_or_default().pairs;
+            let request = ReadState { table: table.into(), ..ReadState::default() };
+            let pairs = self.reader.read_state(shard_id, request).await?.pairs;
             let what = match tables::user_data(table) {
                 Some(UserData::Keys) if !pairs.is_empty() => "keys",
                 Some(UserData::Databases) if !pairs.is_empty() => "databases",
