@@ -144,11 +144,9 @@ impl Shards {
 }
 
 /// Refuses an unknown value for the consistency.
-pub(crate) fn check_consistency(consistency: i32) -> Result<(), Failure> {
-    match ReadConsistency::try_from(consistency) {
-        Ok(_) => Ok(()),
-        Err(_) => Err(Failure::invalid_field("consistency", format!("{consistency} is not a ReadConsistency"))),
-    }
+pub(crate) fn check_consistency(consistency: i32) -> Result<ReadConsistency, Failure> {
+    ReadConsistency::try_from(consistency)
+        .map_err(|_| Failure::invalid_field("consistency", format!("{consistency} is not a ReadConsistency")))
 }
 
 /// Returns the reply's contents. If the reply contains a failure, returns that as an error.

@@ -13,7 +13,7 @@ use cirrus_machine::threads;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::v1::{
-    ReadConsistency, SqlDatabase, SqlExportRequest, SqlExportResponse, SqlQueryStreamRequest, SqlQueryStreamResponse,
+    SqlDatabase, SqlExportRequest, SqlExportResponse, SqlQueryStreamRequest, SqlQueryStreamResponse,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Recipient, Shard};
@@ -189,9 +189,8 @@ impl DatabaseStreams {
     ) -> Result<Messages<R::Message>, Failure> {
         // As long as the stream is open, it keeps a snapshot of the shard's state. So it ends at the maximum deadline at the latest.
         let (caller, deadline) = (&context.caller, context.long_deadline(&self.shards.deadlines()));
-        check_consistency(request.consistency())?;
+        let consistency = check_consistency(request.consistency())?;
         request.check(&self.shards.limits())?;
-        let consistency = ReadConsistency::try_from(request.consistency()).unwrap_or_default();
         let (rights, resource) = (self.shards.rights(), needs::database(request.database())?);
         rights.check(caller, |check| check(Action::Read, resource))?;
         let user = resource.user().unwrap_or_default();
