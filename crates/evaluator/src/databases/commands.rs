@@ -42,8 +42,7 @@ pub(crate) struct SqlCommands {
 
 impl SqlCommands {
     pub(crate) fn new(owner: Owner, limits: SqlLimits, schemas: Schemas) -> Self {
-        let meters = Some(SqlMeters::new(owner));
-        SqlCommands { limits, schemas, databases: None, failed_upgrade: None, spent: Spent::default(), meters }
+        SqlCommands { meters: Some(SqlMeters::new(owner)), ..SqlCommands::for_preparation(limits, schemas) }
     }
 
     /// Creates the databases on which one slow command is prepared.
