@@ -25,6 +25,17 @@ pub async fn check_replicated(client: &Client, node_ids: &[u64]) -> Result<Statu
         let is_complete = shard.voters.len() == voters && shard.lost_voters.is_empty() && !shard.changing;
         ensure!(is_complete && shard.voters.iter().all(|id| node_ids.contains(id)), "{shard:?}");
     }
+    // The status has the voters that the answering node's replica knows. If that replica has just moved away, they are outdated.
+    for node in
+        status.nodes.iter().filter(|node| status.shards.iter().any(|shard| shard.leader_node_id == node.node_id))
+    {
+        let own = client.admin().status_of(&node.address).await?;
+        for (shard, led) in
+            status.shards.iter().zip(&own.shards).filter(|(shard, _)| shard.leader_node_id == node.node_id)
+        {
+            ensure!(led.voters == shard.voters && !led.changing, "{shard:?}, but its leader has {led:?}");
+        }
+    }
     Ok(status)
 }
 
