@@ -35,7 +35,7 @@ pub mod node_client;
 pub mod object_store;
 pub mod outcome;
 pub mod placement;
-mod ports;
+pub mod ports;
 mod programs;
 pub mod replicas;
 pub mod secure_setup;

@@ -16,7 +16,7 @@ pub(crate) fn reserve_port(port: u16) -> Option<UdpSocket> {
 }
 
 /// Returns two addresses on free TCP ports, and the sockets that reserve them.
-pub(crate) fn reserve_ports() -> Result<([SocketAddr; 2], Vec<UdpSocket>)> {
+pub fn reserve_ports() -> Result<([SocketAddr; 2], Vec<UdpSocket>)> {
     let mut reserved = Vec::new();
     for _ in 0..10_000 {
         reserved.extend(reserve_port(rand::rng().random_range(PORTS)));

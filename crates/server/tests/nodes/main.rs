@@ -44,11 +44,7 @@ struct Node {
     stop: oneshot::Sender<()>,
     running: JoinHandle<Result<(), ServeError>>,
     _data: tempfile::TempDir,
-}
-
-/// Returns an address with a free port. Another process might still take the port.
-fn free_address() -> SocketAddr {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    _ports: Vec<std::net::UdpSocket>,
 }
 
 /// Starts a cluster with one node.
@@ -63,7 +59,7 @@ async fn start_node(node_id: u64, join: Vec<String>) -> Node {
 
 async fn start_with(node_id: u64, join: Vec<String>, config: ServerConfig) -> Node {
     let data = tempfile::tempdir().unwrap();
-    let (address, http_address) = (free_address(), free_address());
+    let ([address, http_address], _ports) = cirrus_tests::ports::reserve_ports().unwrap();
     let config = ServerConfig {
         listen: address.to_string(),
         http_listen: http_address.to_string(),
@@ -83,7 +79,7 @@ async fn start_with(node_id: u64, join: Vec<String>, config: ServerConfig) -> No
         let request = HealthCheckRequest { service: "cirrus.v1.KeyValue".to_owned() };
         let answer = health.check(request).await.map(|answer| answer.into_inner().status());
         if matches!(answer, Ok(ServingStatus::Serving)) {
-            return Node { address, http_address, channel, stop, running, _data: data };
+            return Node { address, http_address, channel, stop, running, _data: data, _ports };
         }
         assert!(!running.is_finished(), "the node ended: {:?}", running.await);
         assert!(Instant::now() < deadline, "not serving: {answer:?}");
