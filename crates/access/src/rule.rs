@@ -106,15 +106,20 @@ impl fmt::Display for Resource<'_> {
             let more = if bytes.len() > SHOWN_BYTES_MAX { "…" } else { "" };
             format!("{}{more}", bytes[..bytes.len().min(SHOWN_BYTES_MAX)].escape_ascii())
         };
+        // The hash tag of a long key may be in the part that is cut off.
+        let shown_key = |key: &[u8]| match routing_key(key) {
+            user if key.len() > SHOWN_BYTES_MAX && user != key => format!("{} of user {}", shown(key), shown(user)),
+            _ => shown(key),
+        };
         match self {
-            Resource::Key(key) => write!(f, "key {}", shown(key)),
+            Resource::Key(key) => write!(f, "key {}", shown_key(key)),
             Resource::Prefix([]) => f.write_str("all keys"),
-            Resource::Prefix(prefix) => write!(f, "prefix {}", shown(prefix)),
+            Resource::Prefix(prefix) => write!(f, "prefix {}", shown_key(prefix)),
             Resource::User(user) => write!(f, "user {}", shown(user)),
             Resource::Database(user, dbname) => write!(f, "database {}/{}", shown(user), shown(dbname.as_bytes())),
             Resource::Databases(dbname) => write!(f, "databases */{}", shown(dbname.unwrap_or("*").as_bytes())),
             Resource::Call { procedure, key, .. } => {
-                write!(f, "{} with key {}", shown(procedure.as_bytes()), shown(key))
+                write!(f, "{} with key {}", shown(procedure.as_bytes()), shown_key(key))
             }
             Resource::Request(request) => f.write_str(&shown(request.as_bytes())),
         }

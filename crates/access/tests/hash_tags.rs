@@ -46,3 +46,8 @@ fn a_hash_tag_does_not_get_around_a_denial() {
     assert!(!allows(&["allow all", "deny all prefix={bob}"], Call, call(b"x{bob}")));
     assert!(allows(&["allow all", "deny all prefix={bob}"], Call, call(b"x{ada}")));
 }
+
+#[test]
+fn a_key_that_is_cut_in_messages_still_names_its_user() {
+    assert!(Key(("p".repeat(300) + "{victim}").as_bytes()).to_string().ends_with("p… of user victim"));
+}
