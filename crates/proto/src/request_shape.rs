@@ -19,6 +19,9 @@ const COUNTED_FROM_BYTES: usize = 4096;
 /// Maximum memory for one message's elements, in bytes. This is enough for a million SQL parameters.
 const ELEMENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
+/// Operations are counted up to this many times their limit.
+const OPERATIONS_COUNTED_FACTOR: usize = 16;
+
 /// Maximum depth of nested messages, which is the same as prost's.
 const DEPTH_MAX: u32 = 100;
 
@@ -88,6 +91,10 @@ impl Tally {
             let Some(field) = shape.fields.iter().find(|field| field.number == number) else { continue };
             if field.element_bytes > 0 {
                 self.count(field, depth);
+                // Nobody is charged for a request that is refused here, so it must be cheap.
+                if self.operations > self.operations_max.saturating_mul(OPERATIONS_COUNTED_FACTOR) {
+                    break;
+                }
             }
             if let Some(inner) = field.inner
                 && !element.is_empty()
@@ -119,7 +126,11 @@ impl Tally {
 
     fn judge(&self) -> Result<(), Failure> {
         if self.operations > self.operations_max {
-            return Err(Failure::too_many_operations(self.operations, self.operations_max));
+            let mut failure = Failure::too_many_operations(self.operations, self.operations_max);
+            if self.operations > self.operations_max.saturating_mul(OPERATIONS_COUNTED_FACTOR) {
+                failure.message.push_str(" (the rest was not counted)");
+            }
+            return Err(failure);
         }
         let Some(field) = self.crossed_by else { return Ok(()) };
         let (actual, limit) = (self.element_bytes, ELEMENT_BYTES_MAX);
@@ -185,9 +196,10 @@ mod tests {
         let limit = Limits::DEFAULT.operations;
         let batch = |count| BatchRequest { operations: vec![WriteOperation::default(); count], request_id: None };
         assert_eq!(checked(&batch(limit)), Ok(()));
-        let failure = checked(&batch(8_000_000)).unwrap_err();
+        assert_eq!(checked(&batch(8_000_000)).unwrap_err().metadata["actual"], (16 * limit + 1).to_string());
+        let failure = checked(&batch(8000)).unwrap_err();
         assert_eq!(failure.reason, Reason::TooManyOperations);
-        assert_eq!(failure.message, format!("8000000 operations, above the limit of {limit}"));
+        assert_eq!(failure.message, format!("8000 operations, above the limit of {limit}"));
         assert_eq!(failure.metadata["field"], "operations");
         let half = vec![TransactOperation::default(); limit / 2 + 1];
         let transact = TransactRequest { success: half.clone(), failure: half, ..Default::default() };
