@@ -21,6 +21,10 @@ pub fn value_of(effect: &Effect) -> Result<Option<Value>, Failure> {
 /// Repeats an effect of another cluster. No limit applies, since that cluster may have had higher ones.
 pub fn load(effect: &Effect, tx: &mut Transaction<'_>) -> Result<(), Failure> {
     let (key, stored) = (effect.key.clone(), effect::value_after(effect).cloned());
+    // The values of erased users arrive as deletions, whose keys must not enter this cluster's history.
+    if stored.is_none() && tx.read(effect.table(), &key)?.is_none() {
+        return Ok(());
+    }
     if effect.table() == Table::Data {
         let (version, expires_at_ms) = value_of(effect)?.map_or((0, 0), |value| (value.version, value.expires_at_ms));
         let replaced = if tx.head().expiring_values == 0 { None } else { tx.stored(&key)? };

@@ -87,7 +87,10 @@ impl ShardEvaluator {
             Kind::SweepLeftovers(_) => reply::Kind::Sweep(split::sweep_leftovers(transaction)?),
             Kind::SweepPages(_) => reply::Kind::Sweep(cirrus_sql::sweep_page_sets(transaction)?),
             Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
-            Kind::RemoveErased(request) => restores::remove_erased(request, transaction)?,
+            Kind::RemoveErased(request) => {
+                self.stored.forget(self.shard_id, &request.user);
+                restores::remove_erased(request, transaction)?
+            }
             Kind::Batch(request) if has_sql(request) => self.sql.batch(request, transaction)?,
             Kind::SqlExecute(command) => self.sql.execute(command, transaction)?,
             Kind::SqlRemove(command) => self.sql.remove(command, transaction)?,

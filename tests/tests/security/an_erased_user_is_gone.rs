@@ -136,6 +136,11 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
     heir.start_all().await?;
     let restored = heir.command_line().run(&["restore", &url, "--at", &before_ms]).await?;
     assert_eq!((restored.code, heir.contents().await?), (0, others.clone()), "{restored:?}");
+    let history = heir.command_line().run(&["history", "ada"]).await?;
+    assert!(
+        history.code == 0 && !history.output.contains("{ada}.value"),
+        "the restore has logged erased names: {history:?}"
+    );
 
     // If somebody has kept the old cluster key too, the restore repeats the erasure.
     wait_archived(&cluster).await?;
@@ -252,5 +257,18 @@ async fn a_name_in_braces_is_erased_only_if_it_owns_a_database() -> TestResult {
     cirrus.json(&["erase-user", "{ada}", "--yes"]).await?;
     assert!(cirrus.fails(&["sql", "query", "{ada}/main", "SELECT * FROM t"]).await?.contains("DATABASE_NOT_FOUND"));
     assert_eq!(cirrus.succeeds(&["get", "{ada}.key"]).await?.trim(), "kept");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_next_holder_of_a_name_has_its_whole_quota() -> TestResult {
+    let options = ClusterOptions { nodes: 1, shards: 1, secure: true, encrypted: true, ..Default::default() };
+    let cluster = TestCluster::start(options).await?;
+    let (client, admin) = (cluster.client(true).await?, cluster.command_line());
+    admin.json(&["quota", "set", "ada", "--bytes", "1MB"]).await?;
+    for holder in ["{ada}.first", "{ada}.second"] {
+        client.put(holder, vec![0; 900_000]).await?;
+        admin.json(&["erase-user", "ada", "--yes"]).await?;
+    }
     Ok(())
 }

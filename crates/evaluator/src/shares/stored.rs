@@ -10,6 +10,7 @@ use bytes::Bytes;
 use cirrus_access::Policy;
 use cirrus_encryption::plain_bytes;
 use cirrus_engine::{Savepoint, Transaction};
+use cirrus_proto::cipher::is_sealed;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
 use parking_lot::Mutex;
@@ -47,8 +48,13 @@ impl StoredBytes {
         let (pinned, mut sums) = (shard.state().pin(), Sums::new());
         let snapshot = pinned.snapshot().map_err(Failure::internal)?;
         for table in tables::with_user_data() {
+            // An erasure that was interrupted leaves entries behind, which the name's next holder can neither see nor delete.
+            let is_erased = |user: &[u8], key: &[u8], stored: &[u8]| {
+                sealer.as_ref().is_some_and(|sealer| is_sealed(stored) && sealer.generation_of(user).is_some())
+                    && cipher.is_some_and(|cipher| matches!(cipher.open(table, key, stored), Ok(None)))
+            };
             let mut visit = |key: &[u8], stored: &[u8]| {
-                if let Some(user) = owner_of(table, key, true) {
+                if let Some(user) = owner_of(table, key, true).filter(|user| !is_erased(user, key, stored)) {
                     add(&mut sums, &user, (key.len() + plain_bytes(stored)) as i64);
                 }
                 ControlFlow::Continue(())
@@ -57,6 +63,11 @@ impl StoredBytes {
         }
         self.0.lock().insert(shard.id(), sums);
         Ok(())
+    }
+
+    /// Drops the sum of a user who was erased.
+    pub(crate) fn forget(&self, shard_id: u32, user: &[u8]) {
+        self.0.lock().entry(shard_id).and_modify(|sums| _ = sums.remove(user));
     }
 
     /// Drops the sums of the shards that this node no longer leads.
