@@ -3,7 +3,7 @@
 
 mod shard;
 
-use cirrus_engine::{ExpiryCheck, describe, shard_scan};
+use cirrus_engine::{ExpiryCheck, describe, effect, sessions, shard_scan};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Caller, Command, ShardScan, Table};
@@ -90,7 +90,12 @@ fn a_users_large_replies_are_bounded_and_no_request_runs_twice() {
     }
     assert_eq!(shard.run(request("ada", "first", 1)), adas, "acknowledged replies take no room");
 
-    let replies: Vec<_> = (0..50).map(|client| shard.run(request("ada", &client.to_string(), 1))).collect();
+    let mut replies: Vec<_> = (0..25).map(|client| shard.run(request("ada", &client.to_string(), 1))).collect();
+    // A restore keeps the bound.
+    let sessions = shard.view.table(Table::Sessions).clone();
+    shard.view.apply(&sessions.keys().map(|key| effect::delete(Table::Sessions, key.clone())).collect::<Vec<_>>());
+    shard.view.apply(&sessions::merge([&sessions, &sessions], false).unwrap());
+    replies.extend((25..50).map(|client| shard.run(request("ada", &client.to_string(), 1))));
     let stored: usize = shard.view.table(Table::Sessions).values().map(|value| value.len()).sum();
     assert!(stored < 55_000, "{stored} bytes");
     assert_eq!(shard.run(request("ada", "49", 1)), replies[49]);

@@ -11,15 +11,17 @@
 //!
 //! A list may name replies that are gone already. Version 0.1 ignores these keys.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::Table;
+use cirrus_proto::internal::v1::{Effect, Table};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::{layout, put, remove};
-use crate::Transaction;
 use crate::sweep::{Budget, first_keys};
+use crate::{Transaction, effect};
 
 /// Smaller replies are not listed, so that everyday requests pay nothing for the lists.
 pub(super) const LARGE_FROM_BYTES: usize = 2048;
@@ -48,8 +50,29 @@ struct Listed {
 }
 
 fn load(tx: &Transaction<'_>, user_hash: &[u8]) -> Result<Option<List>, Failure> {
-    let stored = tx.read(Table::Sessions, &layout::list_key(user_hash))?;
-    stored.map(List::decode).transpose().map_err(|error| Failure::internal(format!("a list of large replies: {error}")))
+    tx.read(Table::Sessions, &layout::list_key(user_hash))?.map(decode).transpose()
+}
+
+fn decode(stored: Bytes) -> Result<List, Failure> {
+    List::decode(stored).map_err(|error| Failure::internal(format!("a list of large replies: {error}")))
+}
+
+/// Returns the effects that give an empty shard the lists in these `TABLE_SESSIONS`.
+pub(super) fn merge(tables: &[&BTreeMap<Bytes, Bytes>]) -> Result<Vec<Effect>, Failure> {
+    let (mut lists, prefix) = (BTreeMap::<&[u8], List>::new(), layout::list_key(&[]));
+    for (key, stored) in tables.iter().copied().flatten() {
+        let Some(user_hash) = key.strip_prefix(&prefix[..]) else { continue };
+        let (List { minute, mut replies }, merged) = (decode(stored.clone())?, lists.entry(user_hash).or_default());
+        // Both halves of a split have the lists from before it.
+        replies.retain(|listed| !merged.replies.contains(listed));
+        merged.replies.append(&mut replies);
+        merged.minute = merged.minute.max(minute);
+    }
+    let effects = lists.into_iter().flat_map(|(user_hash, list)| {
+        let index = effect::put(Table::Sessions, layout::idle_list_key(list.minute, user_hash), Bytes::new());
+        [index, effect::put(Table::Sessions, layout::list_key(user_hash), list.encode_to_vec().into())]
+    });
+    Ok(effects.collect())
 }
 
 /// Lists a reply that was just stored under `key`, and drops as many of the user's earlier ones as necessary. The replies with keys from

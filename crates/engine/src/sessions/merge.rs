@@ -7,7 +7,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Effect, StoredSession, Table};
 use prost::Message as _;
 
-use super::{CALLER_HASH_BYTES, layout};
+use super::{CALLER_HASH_BYTES, large_replies, layout};
 use crate::effect;
 
 #[derive(Default)]
@@ -31,7 +31,7 @@ impl<'t> Merged<'t> {
     }
 }
 
-/// Returns the effects that give an empty shard all sessions and replies in these `TABLE_SESSIONS`.
+/// Returns the effects that give an empty shard all sessions, replies and lists of large replies in these `TABLE_SESSIONS`.
 ///
 /// `become_anonymous` says that the callers had credentials, and will retry without any. Their ids then also count as those of anonymous
 /// callers, who do not get the replies.
@@ -40,7 +40,8 @@ pub fn merge<'t>(
     become_anonymous: bool,
 ) -> Result<Vec<Effect>, Failure> {
     let mut sessions: BTreeMap<&[u8], Merged<'t>> = BTreeMap::new();
-    for table in tables {
+    let tables: Vec<_> = tables.into_iter().collect();
+    for table in tables.iter() {
         for (client_id, stored) in
             table.iter().filter_map(|(key, stored)| Some((layout::client_of_session(key)?, stored)))
         {
@@ -55,7 +56,7 @@ pub fn merge<'t>(
             }
         }
     }
-    let mut effects = Vec::new();
+    let mut effects = large_replies::merge(&tables)?;
     let mut put = |key, value| effects.push(effect::put(Table::Sessions, key, value));
     for (client_id, Merged { acknowledged_below, last_used_ms, replies }) in sessions {
         let kept_sequences = replies.keys().copied().collect();
