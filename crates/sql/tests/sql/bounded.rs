@@ -30,8 +30,25 @@ fn a_statement_is_stopped_wherever_it_is() {
          SELECT snippet(w, 0, '', '', '', 5) FROM w('a')"
             .to_owned(),
     ]);
+    let wide = format!(
+        "CREATE TABLE t ({}); CREATE TABLE u (z);",
+        Vec::from_iter((0..999).map(|nth| format!("c{nth}"))).join(",")
+    );
+    let names = format!("SELECT 1 FROM {}u WHERE 1 IN ({}z)", "t,".repeat(190), "z,".repeat(100_000));
+    let sums = Vec::from_iter((0..1000).map(|nth| format!("sum({}z+{nth})", "z+".repeat(20)))).join(",");
+    let sums = format!("SELECT 1 IN ({sums},{}1) FROM u", format!("sum({}z+999),", "z+".repeat(20)).repeat(15_000));
+    let text =
+        "CREATE VIRTUAL TABLE w USING fts4(t); INSERT INTO w VALUES (replace(hex(zeroblob(200000)), '0', 'a '));";
+    let search = |function: &str| format!("{text} SELECT {function} FROM w WHERE w MATCH '{}'", "a ".repeat(60));
+    statements.extend([
+        format!("{wide} {names}"),
+        format!("{wide} CREATE VIEW v AS {names}; SELECT * FROM v"),
+        format!("{wide} {sums}"),
+        search("matchinfo(w, 's')"),
+        search("snippet(w, '', '', '', -1, 64)"),
+    ]);
     for sql in statements {
-        let mut shard = Shard::with_limits(SqlLimits { cpu_ms: 500, ..AMPLE });
+        let mut shard = Shard::with_limits(SqlLimits { cpu_ms: 500, memory_bytes: 512 << 20, ..AMPLE });
         let failure = shard.execute(&book(), &[Statement::script(&sql)]).unwrap_err();
         let used = shard.databases.spent().cpu;
         if std::env::var_os("CIRRUS_SHOW_TIMES").is_some() {
