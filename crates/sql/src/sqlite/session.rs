@@ -31,6 +31,8 @@ pub(crate) struct Session<'s> {
     reply_before: (usize, usize),
     /// Number of rows and bytes in the results so far.
     reply: StdCell<(usize, usize)>,
+    /// The part of these bytes that describes columns.
+    column_bytes: StdCell<usize>,
     foreign_keys_switched: StdCell<bool>,
     /// Number of rows that the last INSERT, UPDATE or DELETE in the current script affected, like `sqlite3_changes` on a new connection.
     changes: StdCell<u64>,
@@ -51,6 +53,7 @@ impl<'s> Session<'s> {
             limits,
             reply_before: (0, 0),
             reply,
+            column_bytes: StdCell::default(),
             foreign_keys_switched,
             changes: StdCell::default(),
             types_as_written: false,
@@ -325,6 +328,7 @@ impl<'s> Session<'s> {
         if self.distinct_columns {
             check_distinct(statement)?;
         }
+        self.count_columns(statement)?;
         let columns = statement.columns().map(|column| Column {
             name: column.name().to_owned(),
             declared_type: column.decl_type().map(str::to_owned),
@@ -354,12 +358,29 @@ impl<'s> Session<'s> {
         Ok(columns)
     }
 
+    /// Counts the columns' names and types towards the reply. Unlike its rows, a stream keeps them until it ends.
+    fn count_columns(&self, statement: &rusqlite::Statement<'_>) -> Result<(), Failure> {
+        let of_column = |column: rusqlite::Column<'_>| column.name().len() + column.decl_type().map_or(0, str::len);
+        let (more, (rows, bytes)) = (statement.columns().map(of_column).sum::<usize>(), self.reply.get());
+        self.reply.set((rows, bytes + more));
+        self.column_bytes.set(self.column_bytes.get() + more);
+        self.check_reply_bytes(if self.parts.is_some() { self.column_bytes.get() } else { bytes + more })
+    }
+
+    fn check_reply_bytes(&self, bytes: usize) -> Result<(), Failure> {
+        let limit = self.limits.reply_bytes;
+        if self.reply_before.1 + bytes <= limit {
+            return Ok(());
+        }
+        let failure = Failure::new(Reason::SqlReplyTooLarge, format!("the results have more than {limit} bytes"));
+        Err(failure.with("field", "bytes").with("limit", limit))
+    }
+
     fn cells(&self, row: &Row<'_>, count: usize) -> Result<Vec<Cell>, Failure> {
         let (mut rows, mut bytes) = self.reply.get();
         let collected = self.parts.is_none();
-        let (rows_before, bytes_before) = self.reply_before;
         rows += 1;
-        if collected && rows_before + rows > self.limits.reply_rows {
+        if collected && self.reply_before.0 + rows > self.limits.reply_rows {
             let limit = self.limits.reply_rows;
             let failure = Failure::new(Reason::SqlReplyTooLarge, format!("the results have more than {limit} rows"));
             return Err(failure.with("field", "rows").with("limit", limit));
@@ -368,11 +389,8 @@ impl<'s> Session<'s> {
         for index in 0..count {
             let value = row.get_ref(index).map_err(|error| self.failure(&error))?;
             bytes += Cell::reply_bytes(value);
-            if collected && bytes_before + bytes > self.limits.reply_bytes {
-                let limit = self.limits.reply_bytes;
-                let failure =
-                    Failure::new(Reason::SqlReplyTooLarge, format!("the results have more than {limit} bytes"));
-                return Err(failure.with("field", "bytes").with("limit", limit));
+            if collected {
+                self.check_reply_bytes(bytes)?;
             }
             cells.push(Cell::read(value));
         }

@@ -61,6 +61,15 @@ fn a_statement_is_stopped_wherever_it_is() {
 }
 
 #[test]
+fn the_names_of_columns_count_towards_the_size_of_a_reply() {
+    let mut shard = Shard::new();
+    shard.sql(&book(), &format!("CREATE TABLE w (\"{}\")", "x".repeat(500_000))).unwrap();
+    let mut select = |count| shard.execute(&book(), &vec![Statement::new("SELECT * FROM w"); count]).map(drop);
+    select(2).unwrap();
+    assert_eq!(select(200).unwrap_err().reason, Reason::SqlReplyTooLarge);
+}
+
+#[test]
 fn what_could_not_be_stopped_is_refused() {
     let path = "'$.\"' || replace(hex(zeroblob(1000)), '0', '\\' || char(10)) || '\"'";
     for sql in [

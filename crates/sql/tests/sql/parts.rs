@@ -102,8 +102,8 @@ fn what_was_spent_counts_towards_the_limits() {
     };
     let three = "SELECT 1 UNION SELECT 2 UNION SELECT 3";
     let (outcome, used) = query(three, Spent::default());
-    assert_eq!((outcome, used.rows, used.bytes), (Ok(()), 3, 24));
-    let mut spent = Spent { rows: 7, bytes: 1000 - 24, ..Spent::default() };
+    assert_eq!((outcome, used.rows, used.bytes), (Ok(()), 3, 25), "three numbers, and the name of their column");
+    let mut spent = Spent { rows: 7, bytes: 1000 - 25, ..Spent::default() };
     assert_eq!(query(three, spent).0, Ok(()));
     spent += Spent { bytes: 1, ..Spent::default() };
     assert_eq!(query(three, spent).0, Err(Reason::SqlReplyTooLarge));
