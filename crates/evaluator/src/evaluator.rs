@@ -42,6 +42,8 @@ pub(crate) struct ShardEvaluator {
     attempt: Attempt,
     /// Number of commands so far that could have yielded.
     sql_commands: u64,
+    /// The database for whose upgrade a call has just yielded.
+    slow_upgrade: Option<cirrus_sql::DatabaseId>,
 }
 
 impl ShardEvaluator {
@@ -59,6 +61,7 @@ impl ShardEvaluator {
             stored,
             attempt: Attempt::default(),
             sql_commands: 0,
+            slow_upgrade: None,
         }
     }
 
@@ -208,6 +211,7 @@ impl ShardEvaluator {
         let outcome = match brings_rights && matches!(command.principal(), Principal::Cluster) {
             true => self.run_unguarded(command, transaction, thread),
             false if yielding::may_yield(command) => self.run_in_slice(command, transaction, thread),
+            false if matches!(command.kind, Some(Kind::Call(_))) => self.run_call(command, transaction, thread),
             false => self.run_guarded(command, transaction, thread),
         };
         let was_cut_short =

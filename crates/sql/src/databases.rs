@@ -53,6 +53,8 @@ pub struct Databases {
     counted: Statistics,
     /// The elapsed time that the next requests have left, together, before they yield.
     slice: Option<Duration>,
+    /// The same for each request that upgrades an existing database, if there is no `slice`.
+    upgrade_slice: Option<Duration>,
     has_yielded: bool,
     preparation: Preparation,
 }
@@ -99,6 +101,7 @@ impl Databases {
             spent: Spent::default(),
             counted: Statistics::default(),
             slice: None,
+            upgrade_slice: None,
             has_yielded: false,
             preparation: Preparation::None,
         })
@@ -106,8 +109,14 @@ impl Databases {
 
     /// Begins a command. Its requests fail once they have taken `slice` together. They use the `prepared` outcomes that still hold.
     pub fn begin_command(&mut self, slice: Option<Duration>, prepared: Option<Prepared>) {
-        (self.slice, self.has_yielded) = (slice, false);
+        (self.slice, self.upgrade_slice, self.has_yielded) = (slice, None, false);
         self.preparation = prepared.map_or(Preparation::None, Preparation::Replaying);
+    }
+
+    /// Like [`Databases::begin_command`], but only requests that upgrade an existing database have the slice.
+    pub fn begin_call(&mut self, upgrade_slice: Option<Duration>, prepared: Option<Prepared>) {
+        self.begin_command(None, prepared);
+        self.upgrade_slice = upgrade_slice;
     }
 
     /// Whether a request of the command has failed only because its slice ended.
@@ -342,10 +351,11 @@ impl Databases {
     ) -> Result<(Vec<ResultSet>, Written, Option<Open>), Failure> {
         let (id, schema) = (request.database, request.schema);
         let limit = Duration::from_millis(self.limits.cpu_ms).saturating_sub(request.spent.cpu);
+        let slice = self.slice.or(self.upgrade_slice.filter(|_| schema.is_some() && entry.page_count > 0));
         let running = Running {
             reads,
             file: File::pages(page_prefix(id, entry.page_set), entry.page_bytes as usize, entry.page_count).into(),
-            budget: Budget::new(request.cpu.map_or(limit, |cpu| cpu.min(limit)), request.killed).with_slice(self.slice),
+            budget: Budget::new(request.cpu.map_or(limit, |cpu| cpu.min(limit)), request.killed).with_slice(slice),
             authorizer: Authorizer::new(),
             now_ms,
             spent: Cell::default(),

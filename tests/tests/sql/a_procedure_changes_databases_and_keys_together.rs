@@ -6,8 +6,8 @@ use bytes::Bytes;
 use cirrus_client::Client;
 use cirrus_proto::v1::{
     BatchRequest, CallRequest, CallResponse, DeleteScheduleRequest, IncrementRequest, ReadConsistency, RequestId,
-    ScheduleProcedureRequest, SqlDatabase, SqlExecuteRequest, SqlPutSchemaRequest, SqlSchemaStatusRequest,
-    SqlStatement, WriteOperation, write_operation, write_result,
+    ScheduleProcedureRequest, SqlDatabase, SqlExecuteRequest, SqlMigration, SqlPutSchemaRequest,
+    SqlSchemaStatusRequest, SqlStatement, WriteOperation, write_operation, write_result,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
@@ -311,6 +311,34 @@ async fn with_the_schema_of_the_dbname() -> TestResult {
     let status = nodes[0].sql.clone().schema_status(request).await?.into_inner();
     assert_eq!(status.failed, 1, "{status:?}");
     assert_eq!(status.failures[0].database, Some(database("eve", "notes")));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_upgrade_in_a_call_does_not_hold_up_the_shard() -> TestResult {
+    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, ..ClusterOptions::default() }).await?;
+    let node = cluster.node(1)?;
+    node.upload("bank", LIBRARY).await?;
+    let schema = |migrations| SqlPutSchemaRequest {
+        dbname: "notes".to_owned(),
+        ddl: "CREATE TABLE notes (id INTEGER PRIMARY KEY, body TEXT)".to_owned(),
+        migrations,
+        ..Default::default()
+    };
+    node.sql.clone().put_schema(schema(Vec::new())).await?;
+    node.call("bank.note", "ada", &["600000"]).await?;
+    node.call("bank.note", "eve", &["999999999999"]).await?;
+    // It counts up to the user's number.
+    let sql = "UPDATE notes SET body = (WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 0 + body) \
+               SELECT max(i) FROM n)";
+    node.sql
+        .clone()
+        .put_schema(schema(vec![SqlMigration { number: 1, sql: sql.to_owned(), ..Default::default() }]))
+        .await?;
+    assert_eq!(node.call("bank.note", "ada", &["more"]).await?, b"2");
+    let failed = node.call("bank.note", "eve", &["more"]).await.unwrap_err();
+    assert_eq!(reason(&failed), Some(Reason::SchemaUpgradeFailed), "{failed:?}");
+    assert_eq!(cluster.metric(1, "cirrus_commands_yielded_total").await?, 2.0);
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use cirrus_proto::internal::v1::{self as pb, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{BatchRequest, SqlDatabase, SqlExecuteResponse, SqlResult, SqlStatement};
 use cirrus_proto::{Failure, Reason};
-use cirrus_sql::{DatabaseId, Databases, Removal, Request, Schema, Spent};
+use cirrus_sql::{DatabaseId, Databases, Prepared, Removal, Request, Schema, Spent};
 use tokio::time::Instant;
 
 use super::messages::{self, database_id, import_part, results};
@@ -27,6 +27,17 @@ pub(crate) enum Schemas {
 /// Schemas that do not change.
 pub type SchemasByDbname = Arc<BTreeMap<String, Arc<Schema>>>;
 
+/// Lets a call yield if it meets a database whose upgrade is slow. The call's own time is short, but that of an upgrade is not.
+#[derive(Default)]
+pub(crate) struct CallUpgrades {
+    /// How long an upgrade may hold up the shard.
+    pub(crate) slice: Option<Duration>,
+    /// An upgrade that has run on a snapshot.
+    pub(crate) prepared: Option<(DatabaseId, Prepared)>,
+    /// The first database whose upgrade has taken longer than the slice.
+    pub(crate) slow: Option<DatabaseId>,
+}
+
 /// One shard's databases. On a replica that has never led the shard, no database is open.
 pub(crate) struct SqlCommands {
     limits: SqlLimits,
@@ -38,6 +49,8 @@ pub(crate) struct SqlCommands {
     spent: Spent,
     /// `None` while a command is only prepared, since it is counted when it is evaluated.
     meters: Option<SqlMeters>,
+    /// Set while a call is evaluated that may yield.
+    pub(crate) call_upgrades: Option<CallUpgrades>,
 }
 
 impl SqlCommands {
@@ -47,7 +60,15 @@ impl SqlCommands {
 
     /// Creates the databases on which one slow command is prepared.
     pub(crate) fn for_preparation(limits: SqlLimits, schemas: Schemas) -> Self {
-        SqlCommands { limits, schemas, databases: None, failed_upgrade: None, spent: Spent::default(), meters: None }
+        SqlCommands {
+            limits,
+            schemas,
+            databases: None,
+            failed_upgrade: None,
+            spent: Spent::default(),
+            meters: None,
+            call_upgrades: None,
+        }
     }
 
     /// Evaluates a request and records its cost in the metrics.
@@ -160,12 +181,32 @@ impl SqlCommands {
             killed: options.killed.unwrap_or(request.killed),
             ..request
         };
-        let databases = self.databases()?;
-        let outcome = match options.read_only {
+        let upgrades = self.call_upgrades.as_mut().filter(|_| schema.is_some());
+        let upgrades = upgrades.map(|upgrades| (upgrades.slice, upgrades.prepared.take_if(|(of, _)| *of == id)));
+        let (databases, may_yield, mut upgraded) = (self.databases()?, upgrades.is_some(), Ok(false));
+        if let Some(((slice, prepared), schema)) = upgrades.zip(schema.as_deref()) {
+            if let Some((_, prepared)) = prepared {
+                databases.begin_call(slice, Some(prepared));
+                upgraded = databases.upgrade(transaction, &id, schema);
+            }
+            if upgraded.is_ok() {
+                databases.begin_call(slice, None);
+            }
+        }
+        let has_run = upgraded.is_ok();
+        let outcome = upgraded.and_then(|_| match options.read_only {
             true => databases.query_within(transaction, request),
             false => databases.execute(transaction, request).map(|executed| executed.results),
-        };
-        self.spent = databases.spent();
+        });
+        // A prepared upgrade has taken none of the call's time.
+        let (spent, is_slow) = (if has_run { databases.spent() } else { Spent::default() }, databases.has_yielded());
+        if may_yield {
+            databases.begin_command(None, None);
+        }
+        self.spent = spent;
+        if let Some(upgrades) = self.call_upgrades.as_mut().filter(|_| is_slow) {
+            upgrades.slow.get_or_insert_with(|| id.clone());
+        }
         match outcome {
             Ok(found) => Ok(results(found)),
             Err(failure) => {

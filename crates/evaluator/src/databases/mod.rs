@@ -9,6 +9,6 @@ pub(crate) mod metrics;
 pub(crate) use self::calls::CallDatabases;
 pub use self::calls::databases_in_memory;
 pub use self::commands::SchemasByDbname;
-pub(crate) use self::commands::{Schemas, SqlCommands};
+pub(crate) use self::commands::{CallUpgrades, Schemas, SqlCommands};
 pub use self::messages::{database_id, database_message, result_sets, results, statements};
 pub(crate) use self::metrics::{Owner, describe};

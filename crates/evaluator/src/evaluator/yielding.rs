@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use cirrus_engine::{Transaction, has_sql};
 use cirrus_machine::threads;
-use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, SqlUpgrade};
 use cirrus_replication::{Evaluated, Preparation, Stopped, ThreadKind};
-use cirrus_sql::Prepared;
+use cirrus_sql::{DatabaseId, Prepared};
 
 use super::ShardEvaluator;
-use crate::databases::{Schemas, SqlCommands};
+use crate::databases::{CallUpgrades, Schemas, SqlCommands, database_message};
 use crate::shares::Claim;
 
 /// How long a command's statements may hold up its shard.
@@ -25,6 +25,8 @@ const SIMULATED_YIELD_INTERVAL: u64 = 4;
 #[derive(Default)]
 pub(super) struct Attempt {
     prepared: Option<Prepared>,
+    /// For a call: the database whose upgrade was prepared.
+    upgraded: Option<DatabaseId>,
     is_last: bool,
     /// Whether it has been prepared, and so has been charged already.
     pub(super) is_paid: bool,
@@ -32,8 +34,8 @@ pub(super) struct Attempt {
 
 impl Attempt {
     pub(super) fn after(prepared: cirrus_replication::Prepared, may_yield: bool) -> Attempt {
-        let prepared = prepared.downcast().ok().map(|prepared| *prepared);
-        Attempt { is_paid: prepared.is_some(), prepared, is_last: !may_yield }
+        let (prepared, upgraded) = prepared.downcast::<(Prepared, Option<DatabaseId>)>().ok().map(|both| *both).unzip();
+        Attempt { is_paid: prepared.is_some(), prepared, upgraded: upgraded.flatten(), is_last: !may_yield }
     }
 }
 
@@ -67,8 +69,24 @@ impl ShardEvaluator {
         if has_yielded { Err(Stopped::Yielded) } else { evaluated }
     }
 
+    /// Evaluates a call, which yields only to let a slow upgrade of a database run.
+    pub(super) fn run_call(
+        &mut self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Result<Evaluated, Stopped> {
+        let slice = (!self.attempt.is_last && !threads::are_simulated()).then_some(SLICE);
+        let prepared = self.attempt.upgraded.take().zip(self.attempt.prepared.take());
+        self.sql.call_upgrades = Some(CallUpgrades { slice, prepared, slow: None });
+        let evaluated = self.run_guarded(command, transaction, thread);
+        self.slow_upgrade = self.sql.call_upgrades.take().and_then(|upgrades| upgrades.slow);
+        if self.slow_upgrade.is_some() { Err(Stopped::Yielded) } else { evaluated }
+    }
+
     /// Returns the work that runs a command's statements, and charges their time.
-    pub(super) fn prepare(&self, command: Arc<Command>) -> Preparation {
+    pub(super) fn prepare(&mut self, command: Arc<Command>) -> Preparation {
+        let slow_upgrade = self.slow_upgrade.take();
         let (limits, catalog, shares) = (*self.sql.limits(), self.catalog.clone(), self.shares.clone());
         Box::new(move |transaction| {
             let mut sql = SqlCommands::for_preparation(limits, Schemas::Catalog(catalog));
@@ -79,11 +97,14 @@ impl ShardEvaluator {
                     Some(Kind::Batch(batch)) => Some(sql.batch(batch, transaction)),
                     Some(Kind::SqlExecute(execute)) => Some(sql.execute(execute, transaction)),
                     Some(Kind::SqlUpgrade(upgrade)) => Some(sql.upgrade(upgrade, transaction)),
-                    _ => None,
+                    _ => slow_upgrade
+                        .as_ref()
+                        .map(|id| sql.upgrade(&SqlUpgrade { database: Some(database_message(id)) }, transaction)),
                 };
                 sql.databases().map(cirrus_sql::Databases::take_prepared)
             };
-            Box::new(shares.measure(Claim::of_command(&command), prepare).unwrap_or_default())
+            let prepared = shares.measure(Claim::of_command(&command), prepare).unwrap_or_default();
+            Box::new((prepared, slow_upgrade))
         })
     }
 }
