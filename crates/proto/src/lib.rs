@@ -11,7 +11,6 @@
 //!
 //! Next stop on a request's path: `cirrus-client` sends it, `cirrus-server` receives it.
 
-mod branch;
 mod caller;
 pub mod change_json;
 pub mod cipher;

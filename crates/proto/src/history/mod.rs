@@ -1,5 +1,7 @@
 //! The rules that all readers of a shard's history share: which commands an entry holds, where a split leads, and what a moment includes.
 
+mod branch;
+
 use crate::internal::v1::{ArchiveEnd, ArchiveGap, BackupTarget, ShardEnd};
 use crate::internal::v1::{CommandRecord, Effect, LogCursor, LogSegment, LoggedProposal, StoredBackups, StoredFence};
 use crate::v1::{ChangeAddress, Moment, SlotRange};
