@@ -22,6 +22,7 @@ mod hex;
 pub mod history;
 pub mod json;
 pub mod limits;
+pub mod merge;
 pub mod name;
 pub mod reason;
 mod request_shape;

@@ -270,7 +270,7 @@ impl ReplicaReader {
 pub async fn read_page(shard: Arc<Shard>, request: ReadState) -> Result<(StatePage, usize), Failure> {
     let pinned = shard.state().pin();
     let reading = threads::spawn_blocking(move || {
-        let (snapshot, table) = (pinned.snapshot()?, request.table());
+        let (snapshot, table) = (pinned.snapshot(), request.table());
         let users: HashSet<&[u8]> = request.users.iter().map(|user| &user[..]).collect();
         let mut page = StatePage { index: snapshot.applied()?.log_id.map_or(0, |id| id.index), ..StatePage::default() };
         let mut bytes = 0;

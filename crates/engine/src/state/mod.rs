@@ -6,7 +6,6 @@ pub(crate) mod encoding;
 pub(crate) mod expiry;
 pub(crate) mod head;
 pub(crate) mod memory;
-mod merge;
 pub(crate) mod overlay;
 pub(crate) mod per_table;
 pub mod revisions;

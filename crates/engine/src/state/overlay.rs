@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Effect, Table};
+use cirrus_proto::merge::scan_merged;
 
-use crate::state::merge::scan_merged;
 use crate::state::per_table::{PerTable, is_empty_range, range};
 use crate::state::view::WithErased;
 use crate::{View, ViewError, Visit, effect};
@@ -141,7 +141,7 @@ impl View for Overlaid<'_> {
         }
         let changes =
             range(&self.overlay.newest[table], start, end).map(|(key, newest)| (&key[..], newest.value.as_deref()));
-        scan_merged(self.base, table, start, end, changes, visit)
+        scan_merged(|visit| self.base.scan(table, start, end, visit), changes, visit)
     }
 
     fn scan_with_erased(

@@ -1,14 +1,11 @@
 //! The interface through which the engine reads a shard's state.
 
 use std::fmt;
-use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Table;
-
-/// The callback that a scan calls for each pair: `&mut |key, value| …`. If it returns `Break`, the scan ends.
-pub type Visit<'a> = &'a mut (dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a);
+pub use cirrus_proto::merge::Visit;
 
 /// Reads a shard's state. The engine does no other I/O.
 pub trait View {

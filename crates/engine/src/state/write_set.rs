@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Effect, Table};
+use cirrus_proto::merge::scan_merged;
 
-use crate::state::merge::scan_merged;
 use crate::state::per_table::{PerTable, is_empty_range, range};
 use crate::{View, ViewError, Visit, effect};
 
@@ -139,7 +139,7 @@ impl WriteSet {
         if self.is_indexed() {
             let changes = range(&self.newest[table], start, end)
                 .map(|(key, &position)| (&key[..], self.writes[position].value.as_deref()));
-            return scan_merged(base, table, start, end, changes, visit);
+            return scan_merged(|visit| base.scan(table, start, end, visit), changes, visit);
         }
         let mut changes: Vec<_> = self
             .writes
@@ -149,7 +149,7 @@ impl WriteSet {
             .filter(|(key, _)| *key >= start && end.is_none_or(|end| *key < end))
             .collect();
         changes.sort_unstable_by_key(|(key, _)| *key);
-        scan_merged(base, table, start, end, changes.into_iter(), visit)
+        scan_merged(|visit| base.scan(table, start, end, visit), changes.into_iter(), visit)
     }
 
     /// Returns the newest write of each key.

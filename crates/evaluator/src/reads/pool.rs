@@ -87,8 +87,7 @@ impl<T: Send + 'static> ReadPool<T> {
         let answered = threads::spawn_blocking(move || {
             let _permit = permit;
             let pinned = state.pin();
-            let snapshot = pinned.snapshot().map_err(Failure::internal);
-            let outcome = snapshot.and_then(|snapshot| read(&mut tool, &SnapshotView(snapshot, state.cipher())));
+            let outcome = read(&mut tool, &SnapshotView(pinned.snapshot(), state.cipher()));
             idle.lock().push(tool);
             outcome
         });

@@ -31,7 +31,7 @@ pub(crate) fn stream_query(
     let id = database_id(named_database(request.database.as_ref())?);
     let statements = statements(&request.statements, false)?;
     let pinned = shard.state().pin();
-    let view = SnapshotView(pinned.snapshot().map_err(Failure::internal)?, shard.state().cipher());
+    let view = SnapshotView(pinned.snapshot(), shard.state().cipher());
     check_user(shard, &id.user)?;
     let head = shard.clock().head_now(&view)?;
     let schema = catalog.schema(&id.dbname, head.catalog_index, CATALOG_WAIT, limits)?;

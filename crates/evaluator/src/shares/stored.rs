@@ -46,7 +46,9 @@ impl StoredBytes {
     /// INTERNAL if the state is unreadable.
     pub fn measure(&self, shard: &Shard) -> Result<(), Failure> {
         let (pinned, mut sums) = (shard.state().pin(), Sums::new());
-        let snapshot = pinned.snapshot().map_err(Failure::internal)?;
+        let snapshot = pinned.snapshot();
+        let cipher = shard.state().cipher();
+        let sealer = cipher.and_then(|cipher| cipher.sealer());
         for table in tables::with_user_data() {
             // An erasure that was interrupted leaves entries behind, which the name's next holder can neither see nor delete.
             let is_erased = |user: &[u8], key: &[u8], stored: &[u8]| {

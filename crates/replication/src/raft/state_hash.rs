@@ -158,7 +158,7 @@ fn hash(
     given_up: &AtomicBool,
 ) -> Result<Option<StateHash>, StorageError> {
     let pinned = state.pin();
-    let snapshot = pinned.snapshot()?;
+    let snapshot = pinned.snapshot();
     drop(stopped);
     let started = Instant::now();
     snapshot.hash(&mut |bytes| {

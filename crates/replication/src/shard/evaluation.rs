@@ -181,7 +181,7 @@ impl Evaluation {
         let shard = self.shard_id;
         let prepare = move || {
             let pinned = state.pin();
-            let view = SnapshotView(pinned.snapshot().map_err(|error| error.to_string())?, state.cipher());
+            let view = SnapshotView(pinned.snapshot(), state.cipher());
             catch_panic(|| preparation(&mut Transaction::new(&overlay.over(&view), head, &limits)))
         };
         threads::spawn_blocking(move || {

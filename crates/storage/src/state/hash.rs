@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use sha2::{Digest as _, Sha256};
 
-use super::tables::{TABLES, table_name};
+use super::tables::TABLES;
 use super::{Applied, StateSnapshot};
 use crate::StorageError;
 
@@ -52,7 +52,7 @@ impl StateSnapshot<'_> {
                 if broken { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             };
             // Hashing reads each block only once, so it must not fill the cache.
-            self.0.scan(table_name(table)?, &[], None, false, &mut add)?;
+            self.scan_once(table, &[], &mut add)?;
             if broken {
                 return Ok(None);
             }
@@ -111,7 +111,7 @@ mod tests {
 
         fn hash(&self) -> StateHash {
             let pinned = self.state.pin();
-            pinned.snapshot().unwrap().hash(&mut |_| ControlFlow::Continue(())).unwrap().unwrap()
+            pinned.snapshot().hash(&mut |_| ControlFlow::Continue(())).unwrap().unwrap()
         }
     }
 
@@ -157,7 +157,7 @@ mod tests {
         let replica = Replica::of(&[put(Table::Data, "a", &large), put(Table::Sql, "b", &large)]);
         let pinned = replica.state.pin();
         let mut asked = Vec::new();
-        let hash = pinned.snapshot().unwrap().hash(&mut |bytes| {
+        let hash = pinned.snapshot().hash(&mut |bytes| {
             asked.push(bytes);
             ControlFlow::Break(())
         });

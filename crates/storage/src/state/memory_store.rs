@@ -1,7 +1,6 @@
 //! A state's tables in memory, for simulations. A flush writes all of them to one file, which replaces the previous one.
 
 use std::collections::BTreeMap;
-use std::ops::{Bound, ControlFlow};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,8 +10,9 @@ use cirrus_proto::internal::v1::{Effect, Proposal, effect};
 use parking_lot::RwLock;
 use prost::Message as _;
 
+use super::empty_ranges::bounds;
 use super::recent::Buffer;
-use super::store::{InMemory, Store, StoreSnapshot, applied};
+use super::store::{InMemory, Store, StoreScan, StoreSnapshot, applied};
 use super::tables::{APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, TABLES, table_name};
 use super::{Applied, StateStatistics, Visit};
 use crate::StorageError;
@@ -62,12 +62,6 @@ impl Store for MemoryStore {
         get(&self.newest.read(), table, key)
     }
 
-    fn scan(&self, table: &str, start: &[u8], end: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
-        // Do not hold the lock, since `visit` may read as well.
-        let tables = self.newest.read().clone();
-        scan(&tables, table, start, end, visit)
-    }
-
     fn flushed(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         get(&self.flushed.read(), APPLIED, key)
     }
@@ -114,7 +108,13 @@ impl Store for MemoryStore {
     fn statistics(&self) -> StateStatistics {
         let tables = self.newest.read();
         let bytes = tables.iter().flatten().map(|(key, value)| key.len() + value.len()).sum::<usize>() as u64;
-        StateStatistics { disk_bytes: bytes, memory_bytes: bytes, keys_estimate: tables[0].len() as u64 }
+        let entries_estimate = tables.iter().map(BTreeMap::len).sum::<usize>() as u64;
+        StateStatistics {
+            disk_bytes: bytes,
+            memory_bytes: bytes,
+            keys_estimate: tables[0].len() as u64,
+            entries_estimate,
+        }
     }
 }
 
@@ -123,15 +123,10 @@ impl StoreSnapshot for Snapshot {
         get(&self.0, table, key)
     }
 
-    fn scan(
-        &self,
-        table: &str,
-        start: &[u8],
-        end: Option<&[u8]>,
-        _fills_cache: bool,
-        visit: &mut Visit<'_>,
-    ) -> Result<(), StorageError> {
-        scan(&self.0, table, start, end, visit)
+    fn scan(&self, scan: &StoreScan<'_>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
+        let mut pairs = self.0[place(scan.table)?].range::<[u8], _>(bounds(scan.start, scan.end));
+        let _ = pairs.try_for_each(|(key, value)| visit(key, value));
+        Ok(())
     }
 }
 
@@ -142,25 +137,6 @@ fn place(table: &str) -> Result<usize, StorageError> {
 
 fn get(tables: &Tables, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
     Ok(tables[place(table)?].get(key).cloned())
-}
-
-fn scan(
-    tables: &Tables,
-    table: &str,
-    start: &[u8],
-    end: Option<&[u8]>,
-    visit: &mut Visit<'_>,
-) -> Result<(), StorageError> {
-    if end.is_some_and(|end| end <= start) {
-        return Ok(());
-    }
-    let range = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
-    for (key, value) in tables[place(table)?].range::<[u8], _>(range) {
-        if let ControlFlow::Break(()) = visit(key, value) {
-            break;
-        }
-    }
-    Ok(())
 }
 
 /// Writes the tables as a list of effects. Each names its table by the place in [`NAMES`].

@@ -18,6 +18,7 @@
 //! | `tables` | the names of the tables |
 //! | `store` | where the tables are: in RocksDB (`rocksdb_store`) or in memory (`memory_store`) |
 //! | `read` | lookups, scans and snapshots |
+//! | `scan` | merges the buffer with a table, and jumps over the `empty_ranges` that deletions have left |
 //! | `hash` | a hash of the whole state, for comparing replicas |
 //! | `checkpoint` | making, checking, listing and deleting checkpoints |
 //! | `replica` | to which replica the state belongs |
@@ -25,6 +26,7 @@
 
 mod backend;
 mod checkpoint;
+mod empty_ranges;
 mod generation;
 mod hash;
 mod memory_store;
@@ -33,6 +35,7 @@ mod read;
 mod recent;
 mod replica;
 mod rocksdb_store;
+mod scan;
 mod store;
 mod tables;
 
@@ -86,6 +89,8 @@ pub struct StateStatistics {
     pub memory_bytes: u64,
     /// Estimated number of keys in the data table. Keys that were overwritten or deleted may be counted more than once.
     pub keys_estimate: u64,
+    /// The same for all tables, without the buffer.
+    pub entries_estimate: u64,
 }
 
 /// The state of a shard's replica.
@@ -105,6 +110,8 @@ struct Live {
     /// Number of bytes applied. `flushed_bytes` counts those that a flush or a checkpoint has written to disk.
     applied_bytes: AtomicU64,
     flushed_bytes: AtomicU64,
+    /// Number of deletions since the last [`ShardState::flush`].
+    deletions: AtomicU64,
     /// This must be declared after `store`, so that the directory of a replaced state is only removed after RocksDB has closed it.
     directory: Directory,
 }
@@ -119,6 +126,7 @@ impl Live {
             recent: Recent::default(),
             applied_bytes: AtomicU64::new(0),
             flushed_bytes: AtomicU64::new(0),
+            deletions: AtomicU64::new(0),
             directory: Directory::new(resources.disk().clone(), directory),
         })
     }
@@ -195,16 +203,14 @@ impl ShardState {
             metrics::counter!("cirrus_state_write_stalls_total").increment(1);
             live.write_back()?;
         }
-        let mut bytes = 0;
+        let (mut bytes, mut deletions) = (0, 0);
         // Hold this lock while the effects become readable, so that `applied` includes every effect that somebody has read.
         let mut applied = live.applied.write();
         live.recent.add(batch.applied, batch.membership.as_ref(), |buffer| {
             for (table, key, value) in changes {
                 bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
-                match value {
-                    Some(value) => buffer.put(table, key, value),
-                    None => buffer.delete(table, key),
-                }
+                deletions += u64::from(value.is_none());
+                buffer.set(table, key, value);
             }
         });
         applied.log_id = Some(batch.applied);
@@ -214,6 +220,7 @@ impl ShardState {
         drop(applied);
         // Add one for the entry itself, since its applied id must be flushed even if it has no effects.
         live.applied_bytes.fetch_add(bytes + 1, Ordering::Relaxed);
+        live.deletions.fetch_add(deletions, Ordering::Relaxed);
         metrics::counter!("cirrus_state_apply_bytes_total").increment(bytes);
         Ok(())
     }
@@ -267,6 +274,11 @@ impl ShardState {
     pub fn unflushed_bytes(&self) -> u64 {
         let live = self.live();
         live.applied_bytes.load(Ordering::Relaxed).saturating_sub(live.flushed_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Returns the number of deletions since the last [`Self::flush`]. A deletion frees its space only after a flush and a compaction.
+    pub fn unflushed_deletions(&self) -> u64 {
+        self.live().deletions.load(Ordering::Relaxed)
     }
 
     /// Creates a checkpoint in `directory`, which must not exist yet. It contains at least everything that has been applied so far.
@@ -339,9 +351,9 @@ impl ShardState {
         let live = self.live();
         let stored = live.store.statistics();
         StateStatistics {
-            disk_bytes: stored.disk_bytes,
             memory_bytes: stored.memory_bytes + self.buffered_bytes(),
             keys_estimate: stored.keys_estimate + live.recent.keys(Table::Data) as u64,
+            ..stored
         }
     }
 }
@@ -349,6 +361,7 @@ impl ShardState {
 fn flush(live: &Live) -> Result<(), StorageError> {
     let started = Instant::now();
     let applied_bytes = live.applied_bytes.load(Ordering::Relaxed);
+    live.deletions.store(0, Ordering::Relaxed);
     live.write_back()?;
     live.store.flush()?;
     live.flushed_bytes.fetch_max(applied_bytes, Ordering::Relaxed);

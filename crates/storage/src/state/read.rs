@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_proto::cipher::Cipher;
-use cirrus_proto::internal::v1::Table;
+use cirrus_proto::internal::v1::{LogId, StoredMembership, Table};
 
+use super::recent::{BufferedTable, Recent};
+use super::scan::TableScan;
 use super::store::{self, InMemory, StoreSnapshot};
-use super::tables::table_name;
+use super::tables::{TABLES, table_name};
 use super::{Applied, Live, ShardState};
 use crate::StorageError;
 
@@ -50,7 +52,7 @@ impl ShardState {
     }
 
     /// Visits the key-value pairs with `start` <= key < `end` in byte order, until `visit` returns `Break`. Without an `end`, the scan goes
-    /// up to the last key. It sees a consistent snapshot. If the buffer contains changes to the table, it is written back first.
+    /// up to the last key. It sees a consistent snapshot, and writes nothing. A run of deleted keys costs time only once.
     ///
     /// # Errors
     /// `Damaged`, `Failed`; `Refused` if `table` is `Unspecified`.
@@ -62,10 +64,9 @@ impl ShardState {
         visit: &mut Visit<'_>,
     ) -> Result<(), StorageError> {
         let live = self.live();
-        if live.recent.touches(table) {
-            live.write_back()?;
-        }
-        live.store.scan(table_name(table)?, start, end, visit)
+        let (buffered, stored) = live.recent.freeze(|buffers| (buffers.table(table), live.store.snapshot()));
+        let scan = TableScan { table, buffered: &buffered, stored: &*stored, recent: &live.recent, fills_cache: true };
+        scan.run(start, end, visit)
     }
 
     /// Keeps the current state open, so that consistent snapshots of it can be taken with [`PinnedState::snapshot`]. This is a separate
@@ -84,25 +85,42 @@ pub struct PinnedState {
 
 impl PinnedState {
     /// Returns a snapshot of the state as it is now.
-    ///
-    /// # Errors
-    /// `Failed`.
-    pub fn snapshot(&self) -> Result<StateSnapshot<'_>, StorageError> {
-        self.live.write_back()?;
-        Ok(StateSnapshot(self.live.store.snapshot()))
+    pub fn snapshot(&self) -> StateSnapshot<'_> {
+        let Live { recent, store, .. } = &*self.live;
+        recent.freeze(|buffers| StateSnapshot {
+            buffered: TABLES.map(|table| buffers.table(table)),
+            buffered_applied: buffers.applied(),
+            stored: store.snapshot(),
+            recent,
+        })
     }
 }
 
 /// A consistent snapshot of a state. Any thread can use it. Later effects are invisible.
-pub struct StateSnapshot<'pin>(pub(super) Box<dyn StoreSnapshot + 'pin>);
+pub struct StateSnapshot<'pin> {
+    /// In the order of [`TABLES`].
+    buffered: [BufferedTable; TABLES.len()],
+    buffered_applied: (Option<LogId>, Option<Arc<StoredMembership>>),
+    stored: Box<dyn StoreSnapshot + 'pin>,
+    recent: &'pin Recent,
+}
 
 impl StateSnapshot<'_> {
+    fn table(&self, table: Table, fills_cache: bool) -> Result<TableScan<'_>, StorageError> {
+        let found = TABLES.iter().zip(&self.buffered).find(|(known, _)| **known == table);
+        let (_, buffered) = found.ok_or_else(|| StorageError::Refused("no table is named".to_owned()))?;
+        Ok(TableScan { table, buffered, stored: &*self.stored, recent: self.recent, fills_cache })
+    }
+
     /// Returns the value of a key.
     ///
     /// # Errors
     /// The same as for [`ShardState::get`].
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.0.get(table_name(table)?, key)
+        match self.table(table, true)?.buffered.get(key) {
+            Some(value) => Ok(value.map(Bytes::copy_from_slice)),
+            None => self.stored.get(table_name(table)?, key),
+        }
     }
 
     /// Like [`ShardState::scan`].
@@ -116,7 +134,7 @@ impl StateSnapshot<'_> {
         end: Option<&[u8]>,
         visit: &mut Visit<'_>,
     ) -> Result<(), StorageError> {
-        self.0.scan(table_name(table)?, start, end, true, visit)
+        self.table(table, true)?.run(start, end, visit)
     }
 
     /// Visits a table's pairs from `start` on, without filling the cache. This suits a reader of everything.
@@ -124,7 +142,7 @@ impl StateSnapshot<'_> {
     /// # Errors
     /// The same as for [`ShardState::scan`].
     pub fn scan_once(&self, table: Table, start: &[u8], visit: &mut Visit<'_>) -> Result<(), StorageError> {
-        self.0.scan(table_name(table)?, start, None, false, visit)
+        self.table(table, false)?.run(start, None, visit)
     }
 
     /// Returns the applied id and the membership of this snapshot.
@@ -132,6 +150,9 @@ impl StateSnapshot<'_> {
     /// # Errors
     /// `Damaged`, `Failed`.
     pub fn applied(&self) -> Result<Applied, StorageError> {
-        store::applied(|table, key| self.0.get(table, key))
+        let (stored, (log_id, membership)) =
+            (store::applied(|table, key| self.stored.get(table, key))?, &self.buffered_applied);
+        let membership = membership.as_deref().cloned().unwrap_or(stored.membership);
+        Ok(Applied { log_id: log_id.or(stored.log_id), membership })
     }
 }

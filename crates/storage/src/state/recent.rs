@@ -3,7 +3,8 @@
 //! ```text
 //!   apply ─► filling ──(full)──► leaving ──(one write batch, keys in order)──► RocksDB
 //!   get   ◄─ filling, then leaving, then RocksDB
-//!   scan, snapshot, flush, checkpoint: everything is written back first
+//!   scan  ◄─ all three, merged
+//!   flush, checkpoint: everything is written back first
 //! ```
 //!
 //! Adding an effect to this buffer costs a tenth as much as inserting it into a memtable, and a key that is overwritten before the buffer
@@ -16,12 +17,14 @@
 //! - Effects that are being written stay readable here until RocksDB has them.
 //! - Batches are written one at a time, in the order in which their entries were applied.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use cirrus_proto::internal::v1::{LogId, StoredMembership, Table};
 use hashbrown::HashMap;
 use parking_lot::{Mutex, RwLock};
+use rpds::RedBlackTreeMapSync;
 
+use super::empty_ranges::{EmptyRanges, bounds, successor};
 use super::tables::TABLES;
 use crate::StorageError;
 
@@ -31,73 +34,129 @@ const ENTRY_BYTES: usize = 96;
 const PLACES: usize = TABLES.len() + 1;
 
 /// A key's newest value, or `None` if the key was deleted.
-type Change = Option<Vec<u8>>;
+type Change = Option<Arc<[u8]>>;
+
+/// Changes in the order of their keys. A clone takes constant time, and does not see later changes.
+pub(super) type SortedChanges = RedBlackTreeMapSync<Arc<[u8]>, Change>;
+
+/// A buffer's changes to one table.
+#[derive(Default)]
+struct Changes {
+    by_key: HashMap<Arc<[u8]>, Change>,
+    /// The same changes, once a scan has asked for them. A table that nobody scans does not pay for the order.
+    sorted: OnceLock<SortedChanges>,
+}
+
+impl Changes {
+    fn sorted(&self) -> &SortedChanges {
+        self.sorted.get_or_init(|| self.by_key.iter().map(|(key, change)| (key.clone(), change.clone())).collect())
+    }
+}
 
 /// The effects of consecutive log entries, reduced to the newest change to each key.
 #[derive(Default)]
 pub(super) struct Buffer {
-    changes: [HashMap<Box<[u8]>, Change>; PLACES],
+    changes: [Changes; PLACES],
     /// Size in memory, in bytes.
     pub(super) bytes: usize,
     /// The last entry whose effects are in this buffer; `None` if the buffer is empty.
     pub(super) applied: Option<LogId>,
     /// The last membership that these entries set, if any of them did.
-    pub(super) membership: Option<StoredMembership>,
+    pub(super) membership: Option<Arc<StoredMembership>>,
 }
 
 impl Buffer {
-    pub(super) fn put(&mut self, table: Table, key: &[u8], value: &[u8]) {
-        let changes = &mut self.changes[table as usize];
-        match changes.get_mut(key) {
-            Some(change) => {
-                let held = change.get_or_insert_default();
-                let before = held.capacity();
-                held.clear();
-                held.extend_from_slice(value);
-                self.bytes = self.bytes + held.capacity() - before;
+    fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
+        let Changes { by_key, sorted } = &mut self.changes[table as usize];
+        let change = value.map(Arc::<[u8]>::from);
+        self.bytes += value.map_or(0, <[u8]>::len);
+        let (key, held) = match by_key.get_key_value_mut(key) {
+            Some((key, held)) => {
+                self.bytes -= std::mem::replace(held, change).map_or(0, |old| old.len());
+                (key, &*held)
             }
             None => {
-                changes.insert(key.into(), Some(value.to_vec()));
-                self.bytes += ENTRY_BYTES + key.len() + value.len();
-            }
-        }
-    }
-
-    pub(super) fn delete(&mut self, table: Table, key: &[u8]) {
-        let changes = &mut self.changes[table as usize];
-        match changes.get_mut(key) {
-            Some(change) => self.bytes -= change.take().map_or(0, |held| held.capacity()),
-            None => {
-                changes.insert(key.into(), None);
                 self.bytes += ENTRY_BYTES + key.len();
+                let key = Arc::<[u8]>::from(key);
+                if let Some(sorted) = sorted.get_mut() {
+                    sorted.insert_mut(key.clone(), change.clone());
+                }
+                by_key.insert(key, change);
+                return;
             }
+        };
+        if let Some(sorted) = sorted.get_mut() {
+            sorted.insert_mut(key.clone(), held.clone());
         }
     }
 
     /// Returns the number of keys that this buffer changes in a table.
     fn keys(&self, table: Table) -> usize {
-        self.changes[table as usize].len()
+        self.changes[table as usize].by_key.len()
     }
 
     /// Returns all changes to a table, sorted by key.
     pub(super) fn sorted(&self, table: Table) -> Vec<(&[u8], Option<&[u8]>)> {
-        let changes = &self.changes[table as usize];
+        let changes = &self.changes[table as usize].by_key;
         let mut sorted: Vec<_> = changes.iter().map(|(key, change)| (key.as_ref(), change.as_deref())).collect();
         sorted.sort_unstable_by_key(|(key, _)| *key);
         sorted
     }
 }
 
+/// What the buffers held of one table at some moment.
+pub(super) struct BufferedTable {
+    /// The newer changes come first.
+    pub(super) layers: [Option<SortedChanges>; 2],
+    pub(super) empty_ranges: EmptyRanges,
+    /// See [`Buffers::epoch`].
+    pub(super) epoch: u64,
+}
+
+impl BufferedTable {
+    /// Returns a key's newest change, like [`Recent::get`].
+    pub(super) fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
+        self.layers.iter().flatten().find_map(|changes| changes.get(key)).map(Option::as_deref)
+    }
+}
+
 #[derive(Default)]
-struct Buffers {
+pub(super) struct Buffers {
     filling: Buffer,
     /// The buffer that is being written to RocksDB. It is still readable.
     leaving: Option<Arc<Buffer>>,
+    /// Changes whenever a buffer begins to leave or has left.
+    epoch: u64,
+    /// By table. They are true of the buffers and RocksDB together.
+    empty_ranges: [EmptyRanges; PLACES],
 }
 
 impl Buffers {
     fn newest_first(&self) -> impl Iterator<Item = &Buffer> {
         std::iter::once(&self.filling).chain(self.leaving.as_deref())
+    }
+
+    /// Stores a value, or deletes the key if there is none.
+    pub(super) fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
+        if value.is_some() {
+            self.empty_ranges[table as usize].exclude(key);
+        }
+        self.filling.set(table, key, value);
+    }
+
+    pub(super) fn table(&self, table: Table) -> BufferedTable {
+        let sorted = |buffer: &Buffer| buffer.changes[table as usize].sorted().clone();
+        BufferedTable {
+            layers: [Some(sorted(&self.filling)), self.leaving.as_deref().map(sorted)],
+            empty_ranges: self.empty_ranges[table as usize].clone(),
+            epoch: self.epoch,
+        }
+    }
+
+    /// Returns the newest applied id and membership, as far as the buffers have them.
+    pub(super) fn applied(&self) -> (Option<LogId>, Option<Arc<StoredMembership>>) {
+        let membership = self.newest_first().find_map(|buffer| buffer.membership.clone());
+        (self.newest_first().find_map(|buffer| buffer.applied), membership)
     }
 }
 
@@ -111,12 +170,40 @@ pub(super) struct Recent {
 
 impl Recent {
     /// Adds the effects of the entries up to `applied`. Readers see either all of these effects or none.
-    pub(super) fn add(&self, applied: LogId, membership: Option<&StoredMembership>, change: impl FnOnce(&mut Buffer)) {
-        let filling = &mut self.buffers.write().filling;
-        change(filling);
-        filling.applied = Some(applied);
-        if membership.is_some() {
-            filling.membership = membership.cloned();
+    pub(super) fn add(&self, applied: LogId, membership: Option<&StoredMembership>, change: impl FnOnce(&mut Buffers)) {
+        let mut buffers = self.buffers.write();
+        change(&mut buffers);
+        buffers.filling.applied = Some(applied);
+        if let Some(membership) = membership {
+            buffers.filling.membership = Some(Arc::new(membership.clone()));
+        }
+    }
+
+    /// Keeps the buffers as they are while `read` runs. A snapshot of RocksDB that it takes lacks nothing but what they hold.
+    pub(super) fn freeze<R>(&self, read: impl FnOnce(&Buffers) -> R) -> R {
+        read(&self.buffers.read())
+    }
+
+    /// Remembers a range in which a scan that began in `epoch` has found only tombstones, either in RocksDB or altogether.
+    pub(super) fn note_empty(&self, table: Table, epoch: u64, start: &[u8], end: Option<&[u8]>) {
+        let mut buffers = self.buffers.write();
+        // Within an epoch, the buffers have every value that the scan has not seen.
+        if buffers.epoch != epoch {
+            return;
+        }
+        let mut stored = Vec::new();
+        for buffer in buffers.newest_first() {
+            let changes = buffer.changes[table as usize].sorted().range::<[u8], _>(bounds(start, end));
+            let mut values = changes.filter(|(_, change)| change.is_some()).map(|(key, _)| key.clone());
+            stored.extend(values.next().into_iter().chain(values.next_back()));
+        }
+        let ranges = &mut buffers.empty_ranges[table as usize];
+        match stored.iter().min().zip(stored.iter().max()) {
+            None => ranges.insert(start, end),
+            Some((first, last)) => {
+                ranges.insert(start, Some(first));
+                ranges.insert(&successor(last), end);
+            }
         }
     }
 
@@ -124,13 +211,8 @@ impl Recent {
     /// from RocksDB.
     pub(super) fn get<R>(&self, table: Table, key: &[u8], read: impl FnOnce(Option<&[u8]>) -> R) -> Option<R> {
         let buffers = self.buffers.read();
-        let change = buffers.newest_first().find_map(|buffer| buffer.changes[table as usize].get(key))?;
+        let change = buffers.newest_first().find_map(|buffer| buffer.changes[table as usize].by_key.get(key))?;
         Some(read(change.as_deref()))
-    }
-
-    /// Whether any buffered effect changes the table.
-    pub(super) fn touches(&self, table: Table) -> bool {
-        self.keys(table) > 0
     }
 
     /// Returns the number of keys that buffered effects change in a table. A key that changes again while it is being written to RocksDB
@@ -170,6 +252,7 @@ impl Recent {
             }
             let leaving = Arc::new(std::mem::take(&mut buffers.filling));
             buffers.leaving = Some(leaving.clone());
+            buffers.epoch += 1;
             leaving
         };
         self.write_out(&leaving, &mut write)
@@ -185,7 +268,9 @@ impl Recent {
         write: &mut impl FnMut(&Buffer) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         write(leaving)?;
-        self.buffers.write().leaving = None;
+        let mut buffers = self.buffers.write();
+        buffers.leaving = None;
+        buffers.epoch += 1;
         Ok(())
     }
 }
@@ -195,7 +280,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn add(recent: &Recent, index: u64, change: impl FnOnce(&mut Buffer)) {
+    fn add(recent: &Recent, index: u64, change: impl FnOnce(&mut Buffers)) {
         recent.add(LogId { term: 1, index }, None, change);
     }
 
@@ -207,13 +292,13 @@ mod tests {
     fn the_newest_change_of_a_key_counts_and_leaves_in_key_order() {
         let recent = Recent::default();
         add(&recent, 1, |buffer| {
-            buffer.put(Table::Data, b"b", b"1");
-            buffer.put(Table::Data, b"a", b"1");
-            buffer.put(Table::Expiry, b"a", b"");
-            buffer.put(Table::Data, b"b", b"22");
-            buffer.delete(Table::Data, b"a");
-            buffer.delete(Table::Data, b"c");
-            buffer.put(Table::Data, b"d", b"4");
+            buffer.set(Table::Data, b"b", Some(b"1"));
+            buffer.set(Table::Data, b"a", Some(b"1"));
+            buffer.set(Table::Expiry, b"a", Some(b""));
+            buffer.set(Table::Data, b"b", Some(b"22"));
+            buffer.set(Table::Data, b"a", None);
+            buffer.set(Table::Data, b"c", None);
+            buffer.set(Table::Data, b"d", Some(b"4"));
         });
         assert_eq!(get(&recent, b"b"), Some(Some(b"22".to_vec())));
         assert_eq!(get(&recent, b"a"), Some(None));
@@ -236,12 +321,12 @@ mod tests {
     #[test]
     fn what_leaves_is_read_until_it_has_left_and_what_comes_meanwhile_stays() {
         let recent = Recent::default();
-        add(&recent, 1, |buffer| buffer.put(Table::Data, b"a", b"old"));
+        add(&recent, 1, |buffer| buffer.set(Table::Data, b"a", Some(b"old")));
         recent
             .write_back(|buffer| {
                 assert_eq!(get(&recent, b"a"), Some(Some(b"old".to_vec())));
                 if buffer.applied.unwrap().index == 1 {
-                    add(&recent, 2, |buffer| buffer.put(Table::Data, b"a", b"new"));
+                    add(&recent, 2, |buffer| buffer.set(Table::Data, b"a", Some(b"new")));
                     assert_eq!(get(&recent, b"a"), Some(Some(b"new".to_vec())));
                 }
                 Ok(())
@@ -253,11 +338,11 @@ mod tests {
     #[test]
     fn what_could_not_be_written_stays_and_leaves_first_the_next_time() {
         let recent = Recent::default();
-        add(&recent, 1, |buffer| buffer.put(Table::Data, b"a", b"1"));
+        add(&recent, 1, |buffer| buffer.set(Table::Data, b"a", Some(b"1")));
         let failed = recent.write_back(|_| Err(StorageError::Failed("disk".to_owned())));
         assert!(matches!(failed, Err(StorageError::Failed(_))));
         assert_eq!(get(&recent, b"a"), Some(Some(b"1".to_vec())));
-        add(&recent, 2, |buffer| buffer.put(Table::Data, b"b", b"2"));
+        add(&recent, 2, |buffer| buffer.set(Table::Data, b"b", Some(b"2")));
         let mut order = Vec::new();
         recent
             .write_back(|buffer| {
@@ -270,16 +355,31 @@ mod tests {
     }
 
     #[test]
+    fn a_range_is_not_taken_for_empty_if_a_value_has_arrived_since_the_scan() {
+        let recent = Recent::default();
+        let to_read = || {
+            let table = recent.freeze(|buffers| buffers.table(Table::Data));
+            table.empty_ranges.remainder(b"a", Some(b"z")).map(|(start, _)| start.to_vec()).collect::<Vec<_>>()
+        };
+        add(&recent, 1, |buffer| buffer.set(Table::Data, b"k", Some(b"")));
+        recent.note_empty(Table::Data, 0, b"a", Some(b"z"));
+        assert_eq!(to_read(), [b"k"]);
+        recent.write_back(|_| Ok(())).unwrap();
+        recent.note_empty(Table::Data, 0, b"a", Some(b"z"));
+        assert_eq!(to_read(), [b"k"], "the value has left the buffers");
+    }
+
+    #[test]
     fn bytes_follow_what_is_held() {
         let mut buffer = Buffer::default();
-        buffer.put(Table::Data, b"key", &[0; 100]);
+        buffer.set(Table::Data, b"key", Some(&[0; 100]));
         let one = buffer.bytes;
         assert!(one >= 103);
-        buffer.put(Table::Data, b"key", &[0; 50]);
-        assert_eq!(buffer.bytes, one, "the allocation is kept");
-        buffer.delete(Table::Data, b"key");
+        buffer.set(Table::Data, b"key", Some(&[0; 50]));
+        assert_eq!(buffer.bytes, one - 50);
+        buffer.set(Table::Data, b"key", None);
         assert_eq!(buffer.bytes, one - 100);
-        buffer.put(Table::Data, b"key", &[0; 1000]);
+        buffer.set(Table::Data, b"key", Some(&[0; 1000]));
         assert!(buffer.bytes >= one + 900);
     }
 }

@@ -12,8 +12,9 @@ use rocksdb::{
     ReadOptions, ReadTier, WriteBatch, WriteOptions,
 };
 
+use super::empty_ranges::TOMBSTONES_MAX;
 use super::recent::Buffer;
-use super::store::{InMemory, Store, StoreSnapshot, applied};
+use super::store::{InMemory, Store, StoreScan, StoreSnapshot, applied};
 use super::tables::{APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, NEWER, TABLES, table_name};
 use super::{Applied, StateStatistics, Visit};
 use crate::durable_files::{create_directory, sync_directory, sync_parent};
@@ -64,7 +65,9 @@ impl RocksDbStore {
                 keys += 1;
                 std::ops::ControlFlow::Continue(())
             };
-            scan(&db, table, &[], None, &mut count, ReadOptions::default())?;
+            let mut iterator = db.raw_iterator_cf(column_family(&db, table)?);
+            iterator.seek_to_first();
+            visit_all(iterator, &mut count).map_err(StorageError::rocksdb("scan the state"))?;
         }
         Ok((applied(|table, key| get(&db, table, key, &ReadOptions::default()))?, keys))
     }
@@ -101,10 +104,6 @@ impl Store for RocksDbStore {
             Err(error) if error.kind() == ErrorKind::Incomplete => Ok(InMemory::Unknown),
             Err(error) => Err(StorageError::rocksdb("read the state")(error)),
         }
-    }
-
-    fn scan(&self, table: &str, start: &[u8], end: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
-        scan(&self.0, table, start, end, visit, ReadOptions::default())
     }
 
     fn flushed(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
@@ -154,6 +153,7 @@ impl Store for RocksDbStore {
             disk_bytes: sum(rocksdb::properties::LIVE_SST_FILES_SIZE),
             memory_bytes: sum(rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES),
             keys_estimate: property("data", rocksdb::properties::ESTIMATE_NUM_KEYS).unwrap_or(0),
+            entries_estimate: sum(rocksdb::properties::ESTIMATE_NUM_KEYS),
         }
     }
 }
@@ -163,17 +163,39 @@ impl StoreSnapshot for Snapshot<'_> {
         get(self.db, table, key, &self.options())
     }
 
-    fn scan(
-        &self,
-        table: &str,
-        start: &[u8],
-        end: Option<&[u8]>,
-        fills_cache: bool,
-        visit: &mut Visit<'_>,
-    ) -> Result<(), StorageError> {
-        let mut options = self.options();
-        options.fill_cache(fills_cache);
-        scan(self.db, table, start, end, visit, options)
+    fn scan(&self, scan: &StoreScan<'_>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
+        let table = column_family(self.db, scan.table)?;
+        let seek = |start: &[u8], skipped_max: Option<usize>| {
+            let mut options = self.options();
+            options.fill_cache(scan.fills_cache);
+            options.set_max_skippable_internal_keys(skipped_max.unwrap_or(0) as u64);
+            if let Some(end) = scan.end {
+                // Set a bound instead of checking keys in the loop, so that RocksDB does not step over tombstones after the bound.
+                options.set_iterate_upper_bound(end);
+            }
+            let mut iterator = self.db.raw_iterator_cf_opt(table, options);
+            iterator.seek(start);
+            iterator
+        };
+        // RocksDB tells of tombstones only by giving up among them. The scan then goes on after the last key that it has visited.
+        let mut unseen = scan.start.to_vec();
+        let cautious = visit_all(seek(scan.start, Some(TOMBSTONES_MAX)), &mut |key, value| {
+            unseen.clear();
+            unseen.extend_from_slice(key);
+            unseen.push(0);
+            visit(key, value)
+        });
+        let scanned = match cautious {
+            Err(error) if error.kind() == ErrorKind::Incomplete => {
+                let iterator = seek(&unseen, None);
+                if iterator.status().is_ok() {
+                    (scan.note_empty)(&unseen, iterator.key().or(scan.end));
+                }
+                visit_all(iterator, visit)
+            }
+            other => other,
+        };
+        scanned.map_err(StorageError::rocksdb("scan the state"))
     }
 }
 
@@ -193,30 +215,14 @@ fn get(db: &DB, table: &str, key: &[u8], options: &ReadOptions) -> Result<Option
     Ok(value.map(|value| Bytes::copy_from_slice(&value)))
 }
 
-fn scan(
-    db: &DB,
-    table: &str,
-    start: &[u8],
-    end: Option<&[u8]>,
-    visit: &mut Visit<'_>,
-    mut options: ReadOptions,
-) -> Result<(), StorageError> {
-    if end.is_some_and(|end| end <= start) {
-        return Ok(());
-    }
-    if let Some(end) = end {
-        // Set a bound instead of checking keys in the loop, so that RocksDB does not step over tombstones after the bound.
-        options.set_iterate_upper_bound(end);
-    }
-    let mut iterator: DBRawIterator<'_> = db.raw_iterator_cf_opt(column_family(db, table)?, options);
-    iterator.seek(start);
+fn visit_all(mut iterator: DBRawIterator<'_>, visit: &mut Visit<'_>) -> Result<(), rocksdb::Error> {
     while let Some((key, value)) = iterator.item() {
         if visit(key, value).is_break() {
             return Ok(());
         }
         iterator.next();
     }
-    iterator.status().map_err(StorageError::rocksdb("scan the state"))
+    iterator.status()
 }
 
 fn write_batch(db: &DB, buffer: &Buffer) -> Result<WriteBatch, StorageError> {
@@ -283,7 +289,7 @@ fn column_families(config: &StorageConfig, resources: &RocksDbResources) -> Vec<
             // Filters only speed up lookups of single keys. The expiry table is only scanned, and the other tables without a filter are
             // small.
             resources.set_table_format(&mut options, matches!(*name, "data" | "sessions" | "sql"));
-            if config.compacts_deletions && matches!(*name, "data" | "sql") {
+            if config.compacts_deletions {
                 options.add_compact_on_deletion_collector_factory(4096, 1024, 0.25);
             }
             ColumnFamilyDescriptor::new(*name, options)

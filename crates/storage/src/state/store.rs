@@ -22,9 +22,6 @@ pub(super) trait Store: Send + Sync {
     /// Returns the newest value of a key if that needs no access to the disk.
     fn get_in_memory(&self, table: &str, key: &[u8]) -> Result<InMemory, StorageError>;
 
-    /// Visits the newest keys and values, like [`ShardState::scan`](super::ShardState::scan).
-    fn scan(&self, table: &str, start: &[u8], end: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError>;
-
     /// Returns the value of a key in the table [`APPLIED`] that would survive a crash.
     fn flushed(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
@@ -57,15 +54,22 @@ pub enum InMemory {
 pub(super) trait StoreSnapshot: Send + Sync {
     fn get(&self, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
-    /// Visits keys and values. `fills_cache` is false for a scan that reads each block only once.
-    fn scan(
-        &self,
-        table: &str,
-        start: &[u8],
-        end: Option<&[u8]>,
-        fills_cache: bool,
-        visit: &mut Visit<'_>,
-    ) -> Result<(), StorageError>;
+    /// Visits keys and values in byte order, until `visit` returns `Break`.
+    fn scan(&self, scan: &StoreScan<'_>, visit: &mut Visit<'_>) -> Result<(), StorageError>;
+}
+
+/// Takes a range's first key, and the first key after it.
+pub(super) type NoteRange<'s> = dyn Fn(&[u8], Option<&[u8]>) + 's;
+
+/// A scan of the keys with `start <= key < end`. The range is not empty.
+pub(super) struct StoreScan<'s> {
+    pub(super) table: &'s str,
+    pub(super) start: &'s [u8],
+    pub(super) end: Option<&'s [u8]>,
+    /// False for a scan that reads each block only once.
+    pub(super) fills_cache: bool,
+    /// Is told of the first range in which the store has many tombstones and no key.
+    pub(super) note_empty: &'s NoteRange<'s>,
 }
 
 /// Reads a state's position in the log. It is stored under two keys, which are only guaranteed to match if `get` reads from a snapshot or

@@ -98,7 +98,7 @@ fn a_snapshot_does_not_see_what_comes_later() {
     let state = ShardState::open(directory.path(), &resources()).unwrap();
     state.apply(&batch(1, vec![put(Table::Data, "k", "old")])).unwrap();
     let pinned = state.pin();
-    let snapshot = pinned.snapshot().unwrap();
+    let snapshot = pinned.snapshot();
     state.apply(&batch(2, vec![put(Table::Data, "k", "new"), put(Table::Data, "l", "new")])).unwrap();
     state.flush().unwrap();
     assert_eq!(snapshot.get(Table::Data, b"k").unwrap(), Some("old".into()));
@@ -250,7 +250,7 @@ fn an_install_replaces_everything_and_readers_keep_what_they_hold() {
     let target = ShardState::open(&root, &resources()).unwrap();
     target.apply(&batch(7, vec![put(Table::Data, "old", "1")])).unwrap();
     let pinned = target.pin();
-    let snapshot = pinned.snapshot().unwrap();
+    let snapshot = pinned.snapshot();
     target.install(&checkpoint.directory).unwrap();
     assert!(!checkpoint.directory.exists(), "the checkpoint was moved");
     assert_eq!(target.applied().log_id, Some(id(1, 50)));
@@ -367,7 +367,7 @@ fn reads_see_what_was_applied_wherever_it_is_on_its_way_to_rocksdb() {
     let stop = std::sync::atomic::AtomicBool::new(false);
     let mut model = std::collections::BTreeMap::new();
     std::thread::scope(|scope| {
-        // Buffers may be written to RocksDB at any moment, not only when they are full or before a scan.
+        // Buffers may be written to RocksDB at any moment, not only when they are full.
         scope.spawn(|| {
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
                 state.write_back().unwrap();
@@ -415,8 +415,10 @@ fn a_buffer_that_nobody_writes_back_stays_bounded() {
     }
     assert!(was_due, "a full buffer says so");
     assert!((buffer_bytes..3 * buffer_bytes).contains(&largest), "{largest} of {buffer_bytes}");
+    let buffered = state.buffered_bytes();
     assert_eq!(scan(&state, Table::Data, b"", None).len(), 2_000);
-    assert_eq!(state.buffered_bytes(), 0, "a scan has everything written back");
+    drop(state.pin().snapshot());
+    assert!(buffered > 0 && state.buffered_bytes() == buffered, "scans and snapshots write nothing");
 }
 
 #[test]

@@ -2,26 +2,25 @@
 
 use std::ops::ControlFlow;
 
-use cirrus_proto::internal::v1::Table;
+/// The callback that a scan calls for each pair: `&mut |key, value| …`. If it returns `Break`, the scan ends.
+pub type Visit<'a> = &'a mut (dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a);
 
-use crate::{View, ViewError, Visit};
-
-/// Scans `base` with `changes` on top. `changes` must be inside the range, in key order, with at most one for each key. A change without a
-/// value hides the key.
-pub(crate) fn scan_merged<'c>(
-    base: &dyn View,
-    table: Table,
-    start: &[u8],
-    end: Option<&[u8]>,
+/// Runs the scan `base` with `changes` on top. `changes` must be inside its range, in key order, with at most one for each key. A change
+/// without a value hides the key.
+///
+/// # Errors
+/// Those of `base`.
+pub fn scan_merged<'c, E>(
+    base: impl FnOnce(Visit<'_>) -> Result<(), E>,
     changes: impl Iterator<Item = (&'c [u8], Option<&'c [u8]>)>,
     visit: Visit<'_>,
-) -> Result<(), ViewError> {
+) -> Result<(), E> {
     let mut changes = changes.peekable();
     if changes.peek().is_none() {
-        return base.scan(table, start, end, visit);
+        return base(visit);
     }
     let mut stopped = false;
-    base.scan(table, start, end, &mut |key, value| {
+    base(&mut |key, value| {
         let mut flow = ControlFlow::Continue(());
         let mut replaced = false;
         while let Some((changed_key, change)) = changes.next_if(|(changed_key, _)| *changed_key <= key) {

@@ -1,0 +1,197 @@
+//! Ranges of a table that are known to have no keys, so that scans jump over their tombstones.
+//!
+//! A deleted key leaves a tombstone until a compaction removes it, and a scan must step over each. Without this, taking the first job of a
+//! queue would cost more with every job that was taken before.
+//!
+//! ```text
+//!   keys     ✝ ✝ ✝ ✝ ✝ ✝ ✝ ✝ ✝ ✝ job11 job12        a scan steps over many tombstones, and notes the range
+//!   known    ├───────────────────┤                  later scans begin at its end
+//!   put      ├───────┤ job05 ├───┤                  a new value is cut out of it
+//! ```
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use rpds::RedBlackTreeMapSync;
+
+/// A scan notes a range if it has stepped over this many tombstones in a row. That takes about as long as a jump.
+pub(super) const TOMBSTONES_MAX: usize = 32;
+/// Maximum memory for the ranges of one table, in bytes. Beyond it, the older half is forgotten, which only costs time.
+const BYTES_MAX: usize = 128 << 10;
+/// Memory that each range takes in addition to its keys.
+const RANGE_BYTES: usize = 160;
+
+/// A clone takes constant time, and does not see later changes.
+#[derive(Clone, Default)]
+pub(super) struct EmptyRanges {
+    /// By their first keys. They do not overlap.
+    ranges: RedBlackTreeMapSync<Arc<[u8]>, Range>,
+    bytes: usize,
+    inserted: u64,
+}
+
+#[derive(Clone)]
+struct Range {
+    /// The first key after the range; `None` if it reaches to the table's end.
+    end: Option<Arc<[u8]>>,
+    /// The value of `inserted` when a scan last noted it.
+    noted: u64,
+    /// Which parts stay if a key is cut out. Only the first cut leaves both, or a thousand new keys would make a thousand ranges.
+    keeps_lower: bool,
+    keeps_upper: bool,
+}
+
+impl Range {
+    fn bytes(&self, start: &[u8]) -> usize {
+        RANGE_BYTES + start.len() + self.end.as_ref().map_or(0, |end| end.len())
+    }
+}
+
+/// Returns the smallest key after `key`.
+pub(super) fn successor(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
+/// Whether `key` comes before the end of a range.
+pub(super) fn is_before(key: &[u8], end: Option<&[u8]>) -> bool {
+    end.is_none_or(|end| key < end)
+}
+
+pub(super) fn bounds<'k>(start: &'k [u8], end: Option<&'k [u8]>) -> (Bound<&'k [u8]>, Bound<&'k [u8]>) {
+    (Bound::Included(start), end.map_or(Bound::Unbounded, |end| Bound::Excluded(end.max(start))))
+}
+
+impl EmptyRanges {
+    /// Returns the last range that begins at or before a key.
+    fn at_or_before(&self, key: Option<&[u8]>) -> Option<(Arc<[u8]>, Range)> {
+        let up_to = (Bound::Unbounded, key.map_or(Bound::Unbounded, Bound::Included));
+        self.ranges.range::<[u8], _>(up_to).next_back().map(|(start, range)| (start.clone(), range.clone()))
+    }
+
+    fn add(&mut self, start: Arc<[u8]>, range: Range) {
+        if is_before(&start, range.end.as_deref()) {
+            self.bytes += range.bytes(&start);
+            self.ranges.insert_mut(start, range);
+        }
+    }
+
+    fn remove(&mut self, start: &[u8], range: &Range) {
+        self.bytes -= range.bytes(start);
+        self.ranges.remove_mut(start);
+    }
+
+    /// Notes that no key is in `[start, end)`, and joins the ranges that this one touches.
+    pub(super) fn insert(&mut self, start: &[u8], end: Option<&[u8]>) {
+        if !is_before(start, end) {
+            return;
+        }
+        let (mut start, mut end) = (Arc::<[u8]>::from(start), end.map(Arc::<[u8]>::from));
+        while let Some((other_start, other)) = self.at_or_before(end.as_deref())
+            && other.end.as_ref().is_none_or(|other_end| *other_end >= start)
+        {
+            self.remove(&other_start, &other);
+            (start, end) = (start.min(other_start), end.zip(other.end).map(|(one, other)| one.max(other)));
+        }
+        self.inserted += 1;
+        self.add(start, Range { end, noted: self.inserted, keeps_lower: true, keeps_upper: true });
+        if self.bytes > BYTES_MAX {
+            let mut all: Vec<_> = self.ranges.iter().map(|(start, range)| (start.clone(), range.clone())).collect();
+            all.sort_by_key(|(_, range)| range.noted);
+            for (start, range) in all {
+                if self.bytes > BYTES_MAX / 2 {
+                    self.remove(&start, &range);
+                }
+            }
+        }
+    }
+
+    /// Takes into account that a key gets a value.
+    #[inline]
+    pub(super) fn exclude(&mut self, key: &[u8]) {
+        if self.ranges.is_empty() {
+            return;
+        }
+        let Some((start, range)) = self.at_or_before(Some(key)) else { return };
+        if !is_before(key, range.end.as_deref()) {
+            return;
+        }
+        self.remove(&start, &range);
+        if range.keeps_lower {
+            self.add(start, Range { end: Some(key.into()), keeps_upper: false, ..range });
+        }
+        if range.keeps_upper {
+            self.add(successor(key).into(), Range { keeps_lower: false, ..range });
+        }
+    }
+
+    /// Returns the parts of `[start, end)` that may have keys, in order.
+    pub(super) fn remainder<'k>(
+        &'k self,
+        start: &'k [u8],
+        end: Option<&'k [u8]>,
+    ) -> impl Iterator<Item = (&'k [u8], Option<&'k [u8]>)> {
+        let earlier = self.ranges.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(start))).next_back();
+        let mut ranges = earlier.into_iter().chain(self.ranges.range::<[u8], _>(bounds(start, end)));
+        let mut next = Some(start);
+        let parts = std::iter::from_fn(move || {
+            let from = next.take()?;
+            let Some((empty_start, empty)) = ranges.next() else { return Some((from, end)) };
+            next = empty.end.as_deref().map(|empty_end| empty_end.max(from));
+            Some((from, Some(&empty_start[..])))
+        });
+        parts.filter(|(from, to)| is_before(from, *to))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn is_read(ranges: &EmptyRanges, (start, end): (u8, Option<u8>), key: u8) -> bool {
+        let (start, end) = ([start], end.map(|end| [end]));
+        let mut parts = ranges.remainder(&start, end.as_ref().map(|end| &end[..]));
+        parts.any(|(from, to)| from <= &[key][..] && is_before(&[key], to))
+    }
+
+    proptest! {
+        #[test]
+        fn only_what_was_noted_and_has_got_no_value_since_is_left_out(
+            steps in prop::collection::vec((any::<bool>(), 0..16_u8, prop::option::of(0..16_u8)), 0..24),
+            scan in (0..16_u8, prop::option::of(0..16_u8)),
+        ) {
+            let (mut ranges, mut is_empty) = (EmptyRanges::default(), [false; 16]);
+            let is_in = |(start, end): (u8, Option<u8>), key| start <= key && end.is_none_or(|end| key < end);
+            for (is_put, key, end) in steps {
+                if is_put {
+                    ranges.exclude(&[key]);
+                    is_empty[usize::from(key)] = false;
+                    continue;
+                }
+                ranges.insert(&[key], end.map(|end| [end]).as_ref().map(|end| &end[..]));
+                for inside in (0..16).filter(|inside| is_in((key, end), *inside)) {
+                    is_empty[usize::from(inside)] = true;
+                    prop_assert!(!is_read(&ranges, (0, None), inside));
+                }
+            }
+            for key in 0..16 {
+                let is_read = is_read(&ranges, scan, key);
+                prop_assert!(if is_in(scan, key) { is_read || is_empty[usize::from(key)] } else { !is_read }, "{key}");
+            }
+        }
+    }
+
+    #[test]
+    fn memory_stays_bounded_and_the_newest_ranges_stay() {
+        let mut ranges = EmptyRanges::default();
+        for number in 0..10_000_u32 {
+            ranges.insert(&(2 * number).to_be_bytes(), Some(&(2 * number + 1).to_be_bytes()));
+            assert!(ranges.bytes <= BYTES_MAX);
+        }
+        assert_eq!(ranges.remainder(&19_998_u32.to_be_bytes(), Some(&19_999_u32.to_be_bytes())).count(), 0);
+        ranges.insert(b"", None);
+        (0..1000_u32).for_each(|number| ranges.exclude(&number.reverse_bits().to_be_bytes()));
+        assert!(ranges.ranges.size() <= 2);
+    }
+}

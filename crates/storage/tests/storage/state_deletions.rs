@@ -1,0 +1,134 @@
+//! Tests that deleted keys cost neither time nor space, and that no scan misses a key for that.
+
+use std::collections::BTreeMap;
+use std::ops::{ControlFlow, Range};
+
+use cirrus_proto::internal::v1::Table;
+use cirrus_storage::{ShardState, SharedResources, StorageConfig, StorageError, Visit};
+use proptest::prelude::*;
+use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+
+use crate::fixture::*;
+
+type Model = BTreeMap<Vec<u8>, Vec<u8>>;
+
+fn key(number: u32) -> Vec<u8> {
+    number.to_be_bytes().to_vec()
+}
+
+/// Returns the first `most` pairs that a scan visits.
+fn first(most: usize, scan: impl FnOnce(&mut Visit<'_>) -> Result<(), StorageError>) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut pairs = Vec::new();
+    let scanned = scan(&mut |key, value| {
+        pairs.push((key.to_vec(), value.to_vec()));
+        if pairs.len() == most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
+    scanned.unwrap();
+    pairs
+}
+
+#[test]
+fn the_first_job_of_a_queue_is_found_without_stepping_over_the_earlier_ones() {
+    // The jobs' keys rise or fall, and the queue is empty after each job or has a backlog.
+    for (rises, backlog) in [(true, 0), (true, 500), (false, 0)] {
+        let directory = scratch();
+        let state = ShardState::open(directory.path(), &resources()).unwrap();
+        let job = |number: u32| key(if rises { number } else { u32::MAX - number });
+        state.apply(&batch(1, (0..backlog).map(|number| put(Table::Data, job(number), "")).collect())).unwrap();
+        set_perf_stats(PerfStatsLevel::EnableCount);
+        let mut counts = PerfContext::default();
+        counts.reset();
+        let jobs = 10_000;
+        for number in 0..jobs {
+            let index = 2 * u64::from(number) + 2;
+            state.apply(&batch(index, vec![put(Table::Data, job(number + backlog), "")])).unwrap();
+            assert_eq!(first(1, |visit| state.scan(Table::Data, b"", None, visit))[0].0, job(number));
+            state.apply(&batch(index + 1, vec![delete(Table::Data, job(number))])).unwrap();
+            if number % 20 == 0 {
+                state.write_back().unwrap();
+            }
+        }
+        let skipped = counts.metric(PerfMetric::InternalDeleteSkippedCount) / u64::from(jobs);
+        assert!(
+            (1..200).contains(&skipped),
+            "a scan stepped over {skipped} tombstones on average ({rises}, {backlog})"
+        );
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Put(Range<u32>),
+    Delete(Range<u32>),
+    Scan(Range<u32>, usize),
+    WriteBack,
+    Flush,
+    /// Replaces the snapshot that each scan also reads.
+    Snapshot,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let range = |most: u32| (0..300_u32, 1..=most).prop_map(|(start, length)| start..start + length);
+    prop_oneof![
+        4 => prop_oneof![range(1), range(80)].prop_map(Step::Put),
+        3 => range(200).prop_map(Step::Delete),
+        6 => (range(400), prop_oneof![Just(1), Just(usize::MAX)]).prop_map(|(range, most)| Step::Scan(range, most)),
+        2 => Just(Step::WriteBack),
+        1 => Just(Step::Flush),
+        1 => Just(Step::Snapshot),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(100))]
+
+    #[test]
+    fn scans_among_tombstones_give_exactly_the_live_keys(steps in prop::collection::vec(step(), 1..60)) {
+        let directory = scratch();
+        let state = ShardState::open(directory.path(), &resources()).unwrap();
+        let (mut model, pinned) = (Model::new(), state.pin());
+        let mut earlier = (pinned.snapshot(), Model::new());
+        for (index, step) in (1_u64..).zip(steps.into_iter().chain([Step::Scan(0..1000, usize::MAX)])) {
+            match step {
+                Step::Put(range) => {
+                    let value = index.to_be_bytes().to_vec();
+                    model.extend(range.clone().map(|number| (key(number), value.clone())));
+                    state.apply(&batch(index, range.map(|at| put(Table::Data, key(at), value.clone())).collect())).unwrap();
+                }
+                Step::Delete(range) => {
+                    range.clone().for_each(|number| drop(model.remove(&key(number))));
+                    state.apply(&batch(index, range.map(|at| delete(Table::Data, key(at))).collect())).unwrap();
+                }
+                Step::Scan(range, most) => {
+                    let (start, end) = (key(range.start), key(range.end));
+                    let of = |model: &Model| -> Vec<_> {
+                        model.range(start.clone()..end.clone()).take(most).map(|(k, v)| (k.clone(), v.clone())).collect()
+                    };
+                    let then = first(most, |visit| earlier.0.scan(Table::Data, &start, Some(&end), visit));
+                    prop_assert_eq!(then, of(&earlier.1));
+                    prop_assert_eq!(first(most, |visit| state.scan(Table::Data, &start, Some(&end), visit)), of(&model));
+                }
+                Step::WriteBack => state.write_back().unwrap(),
+                Step::Flush => state.flush().unwrap(),
+                Step::Snapshot => earlier = (pinned.snapshot(), model.clone()),
+            }
+        }
+    }
+}
+
+#[test]
+fn flushed_deletions_free_their_space_without_further_writes() {
+    let directory = scratch();
+    let state = ShardState::open(directory.path(), &SharedResources::new(StorageConfig::default()).unwrap()).unwrap();
+    let value = |number: u32| {
+        (0..2000).flat_map(|word| crc32c::crc32c(&key(number << 16 | word)).to_le_bytes()).collect::<Vec<_>>()
+    };
+    state.apply(&batch(1, (0..100).map(|number| put(Table::Data, key(number), value(number))).collect())).unwrap();
+    state.flush().unwrap();
+    let before = state.statistics().disk_bytes;
+    state.apply(&batch(2, (0..100).map(|number| delete(Table::Data, key(number))).collect())).unwrap();
+    assert_eq!(state.unflushed_deletions(), 100);
+    state.flush().unwrap();
+    assert_eq!(state.unflushed_deletions(), 0);
+    eventually(|| state.statistics().disk_bytes < before / 10);
+}
