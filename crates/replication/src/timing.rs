@@ -35,6 +35,8 @@ pub struct Timing {
     pub catch_up_log_bytes: u64,
     /// Maximum total size of the logs of all shards on a node, in bytes. Above this size, each shard is limited to an equal share.
     pub node_log_bytes: u64,
+    /// After a shard was hardly written for this long, its log shrinks and its deletions free their space. In milliseconds; 0: never.
+    pub quiet_after_ms: u64,
 }
 
 impl Default for Timing {
@@ -51,6 +53,7 @@ impl Default for Timing {
             keep_log_bytes: 64 << 20,
             catch_up_log_bytes: 2 << 30,
             node_log_bytes: 4 << 30,
+            quiet_after_ms: 20_000,
         }
     }
 }

@@ -165,7 +165,12 @@ impl Replication {
         tokio::spawn(stop_outdated(Arc::downgrade(&groups), peers.clone()));
         tokio::spawn(stop_groups_if_log_fails(Arc::downgrade(&groups)));
         tokio::spawn(keep_peer_records(Arc::downgrade(&peer_records), peers));
-        tokio::spawn(keep_logs_short(Arc::downgrade(&groups), context.links.clone(), config.timing.clone()));
+        tokio::spawn(keep_logs_short(
+            Arc::downgrade(&groups),
+            Arc::downgrade(&context.log),
+            context.links.clone(),
+            config.timing.clone(),
+        ));
         let replication = Arc::new(Replication {
             context,
             files: ReplicaFiles::new(config.data_dir.clone(), config.machine.disk.clone(), resources),

@@ -3,16 +3,19 @@
 //! openraft's own policies count entries, whose size can be anything from a few bytes to megabytes. These policies are therefore switched
 //! off and replaced by this module. It checks every shard a few times per second.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cirrus_engine::archiving;
 use cirrus_machine::threads;
+use cirrus_storage::NodeLog;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::MissedTickBehavior;
 
 use crate::replication::groups::Groups;
 use crate::shard::Shard;
+use crate::snapshot::quiet::{Activity, Quiet};
 use crate::snapshot::retention::{Bounds, LogStatus, Plan};
 use crate::state_view::{MemoryView, StateView};
 use crate::timing::Timing;
@@ -28,7 +31,7 @@ const SLEEPING_ROUNDS: u64 = 10;
 const ASK_MAX: Duration = Duration::from_millis(50);
 
 /// Keeps the logs short until the groups are gone.
-pub(crate) async fn keep_logs_short(groups: Weak<Groups>, links: Arc<Links>, timing: Timing) {
+pub(crate) async fn keep_logs_short(groups: Weak<Groups>, log: Weak<NodeLog>, links: Arc<Links>, timing: Timing) {
     metrics::describe_gauge!("cirrus_shard_log_bytes", metrics::Unit::Bytes, "Entries in a replica's log");
     metrics::describe_counter!(
         "cirrus_followers_left_behind_total",
@@ -38,6 +41,8 @@ pub(crate) async fn keep_logs_short(groups: Weak<Groups>, links: Arc<Links>, tim
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     metrics::describe_counter!("cirrus_snapshots_skipped_total", "Snapshots that arrived after their entries");
     metrics::describe_counter!("cirrus_snapshot_sent_bytes_total", metrics::Unit::Bytes, "Snapshots sent to followers");
+    let (mut activities, mut last_record) = (BTreeMap::new(), 0);
+    let period = Duration::from_millis(timing.quiet_after_ms);
     for round in 0..u64::MAX {
         rounds.tick().await;
         let Some(groups) = groups.upgrade() else { return };
@@ -46,12 +51,17 @@ pub(crate) async fn keep_logs_short(groups: Weak<Groups>, links: Arc<Links>, tim
         let sizes: Vec<u64> = shards.iter().map(|shard| shard.log().bytes_after(0)).collect();
         let bounds = Bounds::new(&timing, sizes.iter().sum(), links.peers().space().free(), shards.len());
         let mut due = Vec::new();
+        activities.retain(|shard_id, _| shards.iter().any(|shard| shard.id() == *shard_id));
         for (shard, bytes) in shards.iter().zip(sizes) {
             if !round.is_multiple_of(SLEEPING_ROUNDS) && shard.is_asleep() {
                 continue;
             }
             shard.log_bytes().set(bytes as f64);
             let log_status = log_status(shard, &links);
+            let activity = activities.entry(shard.id()).or_insert_with(|| Activity::new(log_status.last));
+            let quiet =
+                if activity.was_quiet(period, log_status.last, shard.log()) { quiet(shard).await } else { None };
+            let bounds = quiet.map_or(bounds, |quiet| bounds.when_quiet(quiet.state_bytes, quiet.has_deletions));
             let mut plan = Plan::new(&log_status, &bounds, shard.log());
             if plan.purge_upto.is_some() {
                 // If the state cannot be read now, assume that an archive needs everything.
@@ -59,19 +69,34 @@ pub(crate) async fn keep_logs_short(groups: Weak<Groups>, links: Arc<Links>, tim
                 plan = Plan::new(&LogStatus { archived, ..log_status }, &bounds, shard.log());
             }
             if plan.takes_snapshot {
-                due.push((bytes, shard));
+                due.push((quiet.is_some(), bytes, shard));
             }
             if let Some(upto) = plan.purge_upto {
                 purge(shard, upto, &plan.left_behind).await;
             }
         }
-        due.sort_unstable_by_key(|(bytes, _)| std::cmp::Reverse(*bytes));
-        for (_, shard) in due.into_iter().take(SNAPSHOTS_MAX) {
+        due.sort_unstable_by_key(|(_, bytes, _)| std::cmp::Reverse(*bytes));
+        for (_, _, shard) in due.drain(..due.len().min(SNAPSHOTS_MAX)) {
             // This has no effect while the shard is already taking a snapshot. Errors do not matter, since a stopped group needs no
             // snapshot.
             let _ = tokio::time::timeout(ASK_MAX, shard.group().trigger().snapshot()).await;
         }
+        for (_, _, shard) in due.into_iter().filter(|(is_quiet, ..)| *is_quiet) {
+            activities.entry(shard.id()).and_modify(Activity::repeat);
+        }
+        if let Some(log) = log.upgrade()
+            && std::mem::replace(&mut last_record, log.last_record()) == last_record
+        {
+            // The supervisor deals with a log that has failed.
+            let _ = log.compact();
+        }
     }
+}
+
+/// Looks at a quiet shard's state. Returns `None` if it does not answer in time.
+async fn quiet(shard: &Shard) -> Option<Quiet> {
+    let state = shard.state().clone();
+    tokio::time::timeout(ASK_MAX, threads::spawn_blocking(move || Quiet::of(&state))).await.ok()?.ok()
 }
 
 fn log_status(shard: &Shard, links: &Links) -> LogStatus {

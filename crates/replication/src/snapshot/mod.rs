@@ -2,6 +2,7 @@
 
 pub(crate) mod budget;
 pub(crate) mod followers;
+pub(crate) mod quiet;
 pub(crate) mod retention;
 pub(crate) mod source;
 pub(crate) mod transfer;

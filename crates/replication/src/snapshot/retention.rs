@@ -26,6 +26,8 @@ pub(crate) struct Bounds {
 
 /// On a small or nearly full disk, the logs of a node may still take up this much.
 const NODE_BYTES_MIN: u64 = 64 << 20;
+/// A quiet shard keeps at least this much of its log, for followers and watchers that return.
+const QUIET_BYTES_MIN: u64 = 1 << 20;
 
 impl Bounds {
     /// Returns the limits for each shard of a node. `bytes` is the total size of the logs of all these shards, and `free` the free space on
@@ -49,6 +51,17 @@ impl Bounds {
             keep_bytes: own.keep_bytes.min(share / 4),
             catch_up_bytes: own.catch_up_bytes.min(share),
             ..own
+        }
+    }
+
+    /// Returns the limits for a quiet shard. A follower that lacks more than a quarter of the state's size may as well get the state.
+    pub(crate) fn when_quiet(self, state_bytes: u64, has_deletions: bool) -> Self {
+        let most = (state_bytes / 4).max(QUIET_BYTES_MIN);
+        Bounds {
+            snapshot_entries: if has_deletions { 1 } else { self.snapshot_entries },
+            snapshot_bytes: self.snapshot_bytes.min(most),
+            keep_bytes: self.keep_bytes.min(most),
+            ..self
         }
     }
 }
@@ -199,6 +212,15 @@ mod tests {
         assert_eq!((bounds(4000).snapshot_bytes, bounds(4000).keep_bytes), (500, 500));
         let short = bounds(4001);
         assert_eq!((short.snapshot_bytes, short.keep_bytes, short.catch_up_bytes), (250, 125, 500));
+    }
+
+    #[test]
+    fn a_quiet_shard_flushes_its_deletions_and_keeps_a_log_that_fits_its_state() {
+        let busy = Bounds::new(&Timing::default(), 0, u64::MAX, 8);
+        assert!(Plan::new(&at(101, 100, 0, &[]), &busy.when_quiet(0, true), &Tens(101)).takes_snapshot);
+        assert!(!Plan::new(&at(101, 100, 0, &[]), &busy.when_quiet(0, false), &Tens(101)).takes_snapshot);
+        let kept_mib = [0, 40 << 20, 1 << 40].map(|state_bytes| busy.when_quiet(state_bytes, false).keep_bytes >> 20);
+        assert_eq!(kept_mib, [1, 10, 64]);
     }
 
     #[test]

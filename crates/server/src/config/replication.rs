@@ -28,6 +28,9 @@ pub struct ReplicationSection {
     pub catch_up_log_mib: u64,
     /// Maximum total size of the logs of all shards on the node, in MiB. Above it, no shard keeps more than its share.
     pub node_log_mib: u64,
+    /// After a shard was hardly written for this many seconds, its deletions free their disk space, and its log shrinks to a quarter of its
+    /// data or 1 MiB. 0: never.
+    pub quiet_after_seconds: u64,
 }
 
 impl ReplicationSection {
@@ -43,6 +46,7 @@ impl ReplicationSection {
             keep_log_bytes: self.keep_log_mib << 20,
             catch_up_log_bytes: self.catch_up_log_mib << 20,
             node_log_bytes: self.node_log_mib << 20,
+            quiet_after_ms: self.quiet_after_seconds.saturating_mul(1000),
             ..Timing::default()
         }
     }
@@ -61,6 +65,7 @@ impl Default for ReplicationSection {
             keep_log_mib: timing.keep_log_bytes >> 20,
             catch_up_log_mib: timing.catch_up_log_bytes >> 20,
             node_log_mib: timing.node_log_bytes >> 20,
+            quiet_after_seconds: timing.quiet_after_ms / 1000,
         }
     }
 }

@@ -73,7 +73,13 @@ impl Appender {
 
     /// Writes the operations as one record, and fsyncs it. After an error, the caller must not write anything more.
     pub(super) fn write(&mut self, core: &Core, operations: &[Operation], bytes: usize) -> Result<(), StorageError> {
+        let relocates = |operation: &Operation| matches!(operation.change, Change::Relocate);
+        let bytes = if operations.iter().any(relocates) { usize::MAX } else { bytes };
         let runs = relocation::collect(core, &mut self.space, bytes, self.segment_bytes)?;
+        if runs.is_empty() && operations.iter().all(relocates) {
+            core.is_sparse.store(false, std::sync::atomic::Ordering::Relaxed);
+            return Ok(());
+        }
         self.buffer.begin(self.batch_bytes_max.saturating_mul(2));
         for run in &runs {
             self.buffer.entries(run.shard_id, EntriesKind::Relocate, &run.entries);
@@ -106,8 +112,9 @@ impl Appender {
         }
         self.space.grown(self.end.file_bytes);
         self.account(core, &runs, operations, offset, record_bytes)?;
-        self.free(core);
-        if starts_segment {
+        let has_freed = self.free(core);
+        core.is_sparse.store(self.space.is_sparse(), std::sync::atomic::Ordering::Relaxed);
+        if starts_segment || has_freed {
             self.report();
         }
         // Prepare the next segment only once the first record of this one is durable, since recovery accepts at most one segment without
@@ -145,6 +152,7 @@ impl Appender {
                 Change::Owner { owner, .. } => StoredChange::Owner(owner.clone()),
                 Change::Truncate { removed } => StoredChange::TruncateFrom(*removed.start()),
                 Change::Purge { log_id } => StoredChange::Purge(*log_id),
+                Change::Relocate => continue,
             };
             self.buffer.operation(*shard_id, change);
         }
@@ -217,6 +225,8 @@ impl Appender {
         for Operation { shard_id, change } in operations {
             if let Change::Owner { owner, .. } = change {
                 *core.owner.lock() = Some(owner.clone());
+            }
+            if matches!(change, Change::Owner { .. } | Change::Relocate) {
                 continue;
             }
             let shard = core.known_shard(*shard_id)?;
@@ -232,7 +242,7 @@ impl Appender {
                 }
                 Change::Vote { vote, .. } => on_disk.vote = Some(*vote),
                 Change::Replica { replica_id, .. } => on_disk.begin_replica(*replica_id, |old| space.freed(old)),
-                Change::Owner { .. } => {}
+                Change::Owner { .. } | Change::Relocate => {}
                 Change::Committed { log_id } => on_disk.committed = *log_id,
                 Change::Truncate { removed } => on_disk.truncate_from(*removed.start(), |old| space.freed(old)),
                 Change::Purge { log_id } => on_disk.purge(*log_id, |old| space.freed(old)),
@@ -241,12 +251,15 @@ impl Appender {
         Ok(())
     }
 
-    fn free(&mut self, core: &Core) {
+    /// Retires the segments that have no live entries. Returns whether there were any.
+    fn free(&mut self, core: &Core) -> bool {
+        let before = self.space.segments();
         while let Some(number) = self.space.take_dead() {
             if let Some(file) = core.files.remove(number) {
                 self.preparer.retire(number, file);
             }
         }
+        self.space.segments() < before
     }
 
     fn report(&self) {

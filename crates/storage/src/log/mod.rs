@@ -38,7 +38,7 @@ use std::any::Any;
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use cirrus_machine::{Disk, SystemDisk};
@@ -112,6 +112,8 @@ struct Core {
     owner: Mutex<Option<LogOwner>>,
     /// The sequence number of the last record that is on disk.
     last_record: AtomicU64,
+    /// Whether the files are much larger than the entries that are still needed.
+    is_sparse: AtomicBool,
     /// Prevents other processes from opening the log.
     _lock: Box<dyn Any + Send + Sync>,
     #[cfg(test)]
@@ -180,6 +182,8 @@ impl NodeLog {
             files: SegmentFiles::new(recovered.files),
             owner: Mutex::new(recovered.owner),
             last_record,
+            // The writer finds out.
+            is_sparse: AtomicBool::new(true),
             _lock: lock,
             #[cfg(test)]
             fsyncs: AtomicU64::new(0),
@@ -237,6 +241,18 @@ impl NodeLog {
     /// copy of the log.
     pub fn last_record(&self) -> u64 {
         self.core.last_record.load(Ordering::Acquire)
+    }
+
+    /// Moves some entries out of the oldest file if the files are much larger than their entries, so that it can be freed. Every write does
+    /// a little of that, so only a log that nobody writes needs this call. Does not wait.
+    ///
+    /// # Errors
+    /// The error that stopped the log, or `Closed`.
+    pub fn compact(&self) -> Result<(), StorageError> {
+        if self.core.is_sparse.swap(false, Ordering::Relaxed) {
+            self.core.queue.push(Operation { shard_id: 0, change: Change::Relocate })?;
+        }
+        Ok(())
     }
 
     /// Returns the id of the replica to which a shard's log belongs; 0 if this node has not had a replica of the shard yet.

@@ -65,6 +65,8 @@ pub(super) enum Change {
     Purge {
         log_id: LogId,
     },
+    /// Changes no entry, but lets the record move as many as it may. The operation's shard id is ignored.
+    Relocate,
 }
 
 impl Operation {
@@ -86,7 +88,7 @@ impl Operation {
             | Change::Vote { done, .. }
             | Change::Replica { done, .. }
             | Change::Owner { done, .. } => done(outcome),
-            Change::Committed { .. } | Change::Truncate { .. } | Change::Purge { .. } => {}
+            Change::Committed { .. } | Change::Truncate { .. } | Change::Purge { .. } | Change::Relocate => {}
         }
     }
 }
