@@ -37,6 +37,8 @@ pub(crate) struct Network(Arc<Mutex<State>>);
 
 struct State {
     dice: Dice,
+    /// Added to every delay.
+    distance: Duration,
     /// The longest usual delay, in microseconds.
     delay_max_us: u64,
     /// Whether one message in a hundred takes up to twenty times as long as usual.
@@ -85,6 +87,7 @@ impl Network {
         let delay_max_us = dice.one_of(&[2_500, 4_000, 10_000]);
         let state = State {
             dice,
+            distance: Duration::ZERO,
             delay_max_us,
             has_spikes: true,
             slow_max_us: None,
@@ -157,6 +160,11 @@ impl Network {
         readers.into_iter().for_each(Waker::wake);
     }
 
+    /// Moves all hosts apart, so that each message takes this much longer.
+    pub(crate) fn set_distance(&self, distance: Duration) {
+        self.0.lock().distance = distance;
+    }
+
     /// Makes the network slow, with this longest delay, or as fast as usual.
     pub(crate) fn slow_down(&self, delay_max: Option<Duration>) {
         self.0.lock().slow_max_us = delay_max.map(|delay_max| delay_max.as_micros() as u64);
@@ -184,7 +192,7 @@ impl Network {
         let mut state = self.0.lock();
         let most = state.slow_max_us.unwrap_or(state.delay_max_us);
         let is_slow = state.has_spikes && state.dice.once_in(100);
-        Duration::from_micros(state.dice.within(2_000..=if is_slow { most * 20 } else { most }))
+        state.distance + Duration::from_micros(state.dice.within(2_000..=if is_slow { most * 20 } else { most }))
     }
 
     fn is_cut(&self, pipe: &Pipe) -> bool {

@@ -87,3 +87,8 @@ fn all_nodes_serve_despite_a_broken_link_which_the_status_names() {
 fn requests_go_by_way_of_a_third_node_if_no_leader_is_reached_by_all() {
     holds("broken-links");
 }
+
+#[test]
+fn between_distant_nodes_a_put_takes_one_round_trip_however_many_there_are() {
+    holds("distance");
+}

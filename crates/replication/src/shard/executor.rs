@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The executor does not wait for a commit before it evaluates the next batch: the overlay contains the effects in flight (proposed, but
-//! not applied yet), so later commands see them. At most [`IN_FLIGHT_MAX`] proposals are in flight. While that many are in flight, new
+//! not applied yet), so later commands see them. The [`Window`] limits the proposals in flight. While it is full, new
 //! commands wait, so batches grow with the load. Without load, a command is proposed immediately.
 //!
 //! Every reply waits for a commit, even if its command has no effects: the command may have read effects in flight, and only a commit
@@ -42,10 +42,8 @@ use crate::shard::load::Load;
 use crate::shard::mailbox::{Executed, Inbox, Mailbox, Message, Settlement};
 use crate::shard::queue::{Queue, Task};
 use crate::shard::sleep::Sleep;
+use crate::shard::window::{Departure, Window};
 use crate::state_view::StateView;
-
-/// Maximum number of proposals in flight.
-pub(crate) const IN_FLIGHT_MAX: usize = 2;
 
 /// Evaluates and proposes the commands of one shard.
 pub(crate) struct Executor {
@@ -59,6 +57,9 @@ pub(crate) struct Executor {
     pub(crate) evaluation: Evaluation,
     pub(crate) mailbox: Mailbox,
     pub(crate) inbox: Inbox,
+    pub(crate) window: Window,
+    /// When waiting commands may be proposed, if they only wait for the time to pass.
+    pub(crate) proposes_at: Option<Instant>,
     pub(crate) metrics: ExecutorMetrics,
 }
 
@@ -85,7 +86,7 @@ impl Executor {
     pub(crate) async fn run(mut self) {
         let mut waiting = Queue::default();
         let mut leadership: Option<Leadership> = None;
-        while let Some(message) = self.inbox.wait().await {
+        while let Some(message) = self.next_message().await {
             // Yield once, so that other ready tasks run and sockets are polled: this way, commands that arrive together are also evaluated
             // together.
             tokio::task::yield_now().await;
@@ -97,7 +98,7 @@ impl Executor {
                     Message::Follow { term } if leadership.as_ref().is_some_and(|leading| leading.term == term) => {
                         leadership = None;
                     }
-                    Message::Follow { .. } => {}
+                    Message::Follow { .. } | Message::Due => {}
                     Message::Settled { term, sequence, outcome } => {
                         leadership = match leadership {
                             Some(leading) if leading.term == term => self.settle(leading, sequence, outcome),
@@ -120,6 +121,13 @@ impl Executor {
                     Err(error) => return self.abort(error),
                 },
             }
+        }
+    }
+
+    async fn next_message(&mut self) -> Option<Message> {
+        match self.proposes_at.take() {
+            None => self.inbox.wait().await,
+            Some(at) => tokio::time::timeout_at(at, self.inbox.wait()).await.unwrap_or(Some(Message::Due)),
         }
     }
 
@@ -183,16 +191,23 @@ impl Executor {
         self.reject_all(&mut waiting, &not_leader(self.shard_id));
     }
 
-    /// Proposes waiting commands, up to the maximum number of proposals in flight.
+    /// Proposes waiting commands, as far as the window allows.
     async fn propose_waiting(
         &mut self,
         mut leading: Leadership,
         mut waiting: Queue,
     ) -> Result<(Option<Leadership>, Queue), EvaluationError> {
         while !leading.broken
-            && leading.in_flight < IN_FLIGHT_MAX
             && let Some(first) = waiting.front().map(|first| first.command.clone())
         {
+            match self.window.departure(leading.in_flight, leading.overlay.bytes()) {
+                Departure::Now => {}
+                Departure::At(at) => {
+                    self.proposes_at = Some(at);
+                    break;
+                }
+                Departure::AfterOne => break,
+            }
             if leading.has_old_keys(&self.state) {
                 if leading.in_flight > 0 {
                     break;
@@ -209,6 +224,7 @@ impl Executor {
             self.metrics.evaluate_seconds.record(batch.evaluated_in.as_secs_f64());
             self.load.record(&first, batch.evaluated_in);
             self.sleep.wake().await;
+            self.window.note_proposed();
             self.propose(&mut leading, batch).await;
         }
         while let Some((id, task)) = waiting.next_task() {

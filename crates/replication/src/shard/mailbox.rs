@@ -83,6 +83,8 @@ pub(crate) enum Message {
     Resume {
         id: u64,
     },
+    /// The window lets the next proposal leave.
+    Due,
     Stop,
 }
 

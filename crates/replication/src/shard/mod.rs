@@ -25,6 +25,7 @@ mod sealing;
 pub(crate) mod sleep;
 mod space;
 mod submitted;
+pub(crate) mod window;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -61,6 +62,7 @@ use crate::shard::load::Load;
 use crate::shard::mailbox::{CommandResult, Envelope, Mailbox};
 use crate::shard::read_index::{LedShard, ReadIndex};
 use crate::shard::sleep::Sleep;
+use crate::shard::window::Window;
 use crate::snapshot::followers::Followers;
 use crate::state_view::StateView;
 use crate::timing::Timing;
@@ -171,6 +173,8 @@ impl Shard {
             ),
             mailbox: mailbox.clone(),
             inbox,
+            window: Window::new(group.clone(), context.links.clone()),
+            proposes_at: None,
             metrics: ExecutorMetrics::new(shard_id),
         };
         let (known_sender, known) = watch::channel(LeaderView::default());

@@ -75,6 +75,8 @@ struct Known {
     last_record: u64,
     disk: DiskHealth,
     round_trip: Option<Duration>,
+    /// The round trip without the waits that load adds: it falls with every quicker ping, and rises only slowly.
+    distance: Option<Duration>,
     /// When the node last reported a record since its latest start; `None` if it has not, or if its link has ended.
     heard: Option<Instant>,
     /// Another address at which the node may now be reachable.
@@ -106,6 +108,7 @@ impl Known {
             last_record: 0,
             disk: DiskHealth::default(),
             round_trip: None,
+            distance: None,
             heard: None,
             hint: String::new(),
         }
@@ -395,12 +398,18 @@ impl Peers {
     pub(crate) fn note_round_trip(&self, node_id: u64, round_trip: Duration) {
         if let Some(known) = self.known.lock().get_mut(&node_id) {
             known.round_trip = Some(round_trip);
+            known.distance = Some(known.distance.map_or(round_trip, |before| round_trip.min(before * 3 / 2)));
         }
     }
 
     /// Returns how long the last ping to a running node took.
     pub(crate) fn round_trip(&self, node_id: u64) -> Option<Duration> {
         self.known.lock().get(&node_id).filter(|known| known.runs())?.round_trip
+    }
+
+    /// Returns how long a ping to a running node takes if neither side is busy.
+    pub(crate) fn distance(&self, node_id: u64) -> Option<Duration> {
+        self.known.lock().get(&node_id).filter(|known| known.runs())?.distance
     }
 
     /// Returns the condition of each running node's disk.

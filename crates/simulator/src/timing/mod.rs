@@ -69,6 +69,8 @@ pub(crate) enum Scenario {
     BrokenLink,
     /// Each of five nodes has a broken link.
     BrokenLinks,
+    /// The nodes are far apart, and many clients write to one shard.
+    Distance,
 }
 
 /// Runs a scenario to its end.
@@ -92,6 +94,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::NoWayOut => networks::no_way_out(cluster),
             Scenario::BrokenLink => networks::broken_link(cluster),
             Scenario::BrokenLinks => networks::broken_links(cluster),
+            Scenario::Distance => networks::distance(cluster),
         }
     });
     Outcome { violation: ended.err().map(|violation| format!("{violation:#}")), ..Outcome::default() }

@@ -7,10 +7,11 @@ use anyhow::{Result, ensure};
 use cirrus_proto::v1::{StatusRequest, StatusResponse, StatusScope};
 
 use super::cluster::{Cluster, NODES};
-use super::{SHARD, others};
+use super::{SHARD, keys, others};
 use crate::broken_links::{Breakage, check_all_serve};
 use crate::network::CLIENTS;
 use crate::progress::PATIENCE;
+use crate::time;
 
 /// How long a leader to which nobody can connect may keep its shards.
 const HANDS_OVER_WITHIN: Duration = Duration::from_secs(5);
@@ -154,4 +155,32 @@ pub(super) fn broken_links(cluster: &mut Cluster) -> Result<()> {
     let status = status_at(cluster, 1)?;
     ensure!(status.nodes.iter().all(|node| node.details.is_some()), "a node does not answer: {:?}", status.warnings);
     check_warns(cluster, 1, "the link between nodes 3 and 4 is broken")
+}
+
+/// A put takes hardly longer among many than alone: it does not wait a round trip until it is proposed.
+pub(super) fn distance(cluster: &mut Cluster) -> Result<()> {
+    const ONE_WAY: Duration = Duration::from_millis(30);
+    cluster.network().set_distance(ONE_WAY);
+    cluster.run_for(Duration::from_secs(10))?;
+    let (keys, leader) = (keys(cluster, "far", 32)?, cluster.leader_of(SHARD)?);
+    let mut median = |count: usize| {
+        let (client, keys) = (cluster.client(leader, PATIENCE)?, keys[..count].to_vec());
+        let write = async move |key: &String| {
+            let mut times = Vec::new();
+            for _ in 0..30 {
+                tokio::time::sleep(ONE_WAY.mul_f64(rand::random_range(0.0..2.0))).await;
+                let began = time::now();
+                client.put(key, "").await?;
+                times.push(time::now() - began);
+            }
+            anyhow::Ok(times)
+        };
+        let mut times = cluster
+            .block_on(async move { futures::future::try_join_all(keys.iter().map(|key| write(key))).await })??
+            .concat();
+        times.sort_unstable();
+        anyhow::Ok(times[times.len() / 2])
+    };
+    let (alone, among_many) = (median(1)?, median(32)?);
+    cluster.check("a put among many is answered", among_many, alone + ONE_WAY)
 }

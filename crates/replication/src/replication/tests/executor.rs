@@ -20,7 +20,7 @@ use crate::raft::state_machine::read_fence;
 use crate::raft::types::{ApplyOutcome, Completion, ProposalBytes};
 use crate::shard::Shard;
 use crate::shard::evaluation::OWN_TIME_TARGET;
-use crate::shard::executor::IN_FLIGHT_MAX;
+use crate::shard::window::IN_FLIGHT_MIN;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_see_effects_in_flight_and_are_answered_once_these_are_durable_and_applied() {
@@ -29,7 +29,7 @@ async fn commands_see_effects_in_flight_and_are_answered_once_these_are_durable_
     let applied_before = shard.applied_next();
     let stall = DiskStall::begin(&node);
     let mut answers = Vec::new();
-    for nth in 1..=IN_FLIGHT_MAX {
+    for nth in 1..=IN_FLIGHT_MIN {
         let submitted = shard.submit(increment("counter"), soon()).unwrap();
         answers.push(tokio::spawn(submitted.outcome()));
         // Submit one command at a time, so that each becomes a separate proposal.
@@ -44,7 +44,7 @@ async fn commands_see_effects_in_flight_and_are_answered_once_these_are_durable_
         assert_eq!(incremented(&executed), nth as i64 + 1, "evaluated on top of those before it");
         assert!(shard.applied_next() > executed.applied_index);
     }
-    assert_eq!(value(&shard, "counter").unwrap(), IN_FLIGHT_MAX.to_string());
+    assert_eq!(value(&shard, "counter").unwrap(), IN_FLIGHT_MIN.to_string());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,106 @@
+//! Decides how many proposals a leader has in flight.
+//!
+//! Between near nodes, two are enough: while they are in flight, commands gather, so batches grow with the load. Between distant nodes, a
+//! command would then wait up to a whole round trip before it is even proposed. There, further proposals leave at even intervals.
+//!
+//! ```text
+//!   2 in flight     ├─────── round trip ───────┼─────── round trip ───────┤
+//!                   ▲▲    a command waits here ▲▲
+//!   by distance     ▲▲  ▲  ▲  ▲  ▲  ▲  ▲  ▲  ▲  ▲  ▲
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver as _;
+use tokio::time::Instant;
+
+use crate::raft::group::Group;
+use crate::transport::links::Links;
+
+/// This many proposals may always be in flight.
+pub(crate) const IN_FLIGHT_MIN: usize = 2;
+/// Maximum number of further ones. Each needs up to two of a follower's `APPENDS_IN_FLIGHT`.
+const FURTHER_MAX: u32 = 24;
+/// No further proposal leaves while the effects in flight have this many bytes.
+const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
+/// Each proposal has a cost of its own on all replicas, so further ones leave at least this far apart.
+const INTERVAL_MIN: Duration = Duration::from_millis(2);
+const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// When the next proposal may leave.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Departure {
+    Now,
+    At(Instant),
+    /// When one of those in flight has ended.
+    AfterOne,
+}
+
+/// One leader's window.
+pub(crate) struct Window {
+    group: Group,
+    links: Arc<Links>,
+    /// The round trip to a quorum, and when it was looked up.
+    measured: Option<(Duration, Instant)>,
+    last_proposed: Instant,
+}
+
+impl Window {
+    pub(crate) fn new(group: Group, links: Arc<Links>) -> Window {
+        Window { group, links, measured: None, last_proposed: Instant::now() }
+    }
+
+    pub(crate) fn note_proposed(&mut self) {
+        self.last_proposed = Instant::now();
+    }
+
+    /// `bytes` is the size of the effects in flight.
+    pub(crate) fn departure(&mut self, in_flight: usize, bytes: usize) -> Departure {
+        if in_flight < IN_FLIGHT_MIN {
+            return Departure::Now;
+        }
+        let now = Instant::now();
+        let (round_trip, _) = match self.measured {
+            Some(measured) if now - measured.1 < MEASURE_INTERVAL => measured,
+            _ => *self.measured.insert((self.round_trip_to_quorum(), now)),
+        };
+        match interval(round_trip, in_flight).filter(|_| bytes < IN_FLIGHT_BYTES_MAX) {
+            None => Departure::AfterOne,
+            Some(interval) if self.last_proposed + interval <= now => Departure::Now,
+            Some(interval) => Departure::At(self.last_proposed + interval),
+        }
+    }
+
+    /// Returns the distance of the farthest voter that a quorum needs.
+    fn round_trip_to_quorum(&self) -> Duration {
+        let members = self.group.server_metrics().borrow_watched().membership_config.clone();
+        let voters: Vec<u64> = members.voter_ids().collect();
+        let nodes = voters.iter().filter_map(|id| members.membership().get_node(id));
+        // This node itself has no distance.
+        let mut others: Vec<Duration> = nodes.filter_map(|node| self.links.peers().distance(node.node_id)).collect();
+        others.sort_unstable();
+        others.into_iter().take(voters.len() / 2).next_back().unwrap_or_default()
+    }
+}
+
+/// Returns how long after the last proposal a further one may leave; `None` if the window is full.
+fn interval(round_trip: Duration, in_flight: usize) -> Option<Duration> {
+    let further = (round_trip.as_micros() / INTERVAL_MIN.as_micros()).min(FURTHER_MAX.into()) as u32;
+    (in_flight < IN_FLIGHT_MIN + further as usize).then(|| round_trip / further.max(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_covers_the_round_trip_and_has_a_bound() {
+        let of = |round_trip_ms, in_flight| {
+            interval(Duration::from_millis(round_trip_ms), in_flight).map(|gap| gap.as_millis())
+        };
+        assert_eq!([of(0, 2), of(1, 2)], [None, None]);
+        assert_eq!([of(20, 2), of(20, 11), of(20, 12)], [Some(2), Some(2), None]);
+        assert_eq!([of(240, 25), of(240, 26)], [Some(10), None]);
+    }
+}
