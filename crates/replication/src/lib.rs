@@ -51,7 +51,7 @@ pub use shard::evaluation::is_final;
 pub use shard::evaluator::{Evaluated, Evaluator, Preparation, Prepared, Stopped, ThreadKind};
 pub use shard::load::Load;
 pub use shard::mailbox::{CommandResult, Executed};
-pub use shard::{LeaderView, Shard, ShardReport, Submitted};
+pub use shard::{LeaderView, LogTail, Shard, ShardReport, Submitted};
 pub use state_view::{MemoryView, SnapshotView, StateView};
 pub use timing::Timing;
 pub use transport::backoff::Backoff;

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::raw::Changes;
 use cirrus_client::{Client, Reason};
-use cirrus_proto::v1::{Cause, PutRequest, WatchRequest};
+use cirrus_proto::v1::{Cause, FollowRequest, PutRequest, WatchRequest};
 use cirrus_tests::backups::wait_archived;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::check_split;
+use cirrus_tests::sql::database;
 use cirrus_tests::wait::{PATIENCE, eventually};
 use cirrus_tests::writers::Writers;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -171,5 +172,47 @@ async fn watchers_that_do_not_read_hold_nobody_up() -> TestResult {
     client.increment("seen", 1).await?;
     tokio::time::timeout(PATIENCE / 4, read(&mut changes, &mut BTreeMap::new(), || 1)).await??;
     wait_archived(&cluster).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watchers_that_keep_up_do_not_read_the_log() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 2).await?;
+    let mut watchers = Vec::new();
+    for _ in 0..300 {
+        let mut changes = watch(&client, String::new(), 0);
+        changes.next().await?;
+        watchers.push((changes, BTreeMap::new()));
+    }
+    let mut reads = Vec::new();
+    for total in 1..=3 {
+        client.put("other", "").await?;
+        client.increment("seen", 1).await?;
+        for (changes, counters) in &mut watchers {
+            tokio::time::timeout(PATIENCE, read(changes, counters, || total)).await??;
+        }
+        reads.push(cluster.metric(1, "cirrus_watcher_log_reads_total").await?);
+    }
+    assert!(reads[0] == reads[2] && reads[0] < 300.0, "{reads:?}");
+    assert_eq!(cluster.metric(1, "cirrus_watchers").await?, 300.0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_for_one_database_has_nothing_else() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 2).await?;
+    let mut changes =
+        client.raw().follow(FollowRequest { database: Some(database("ada", "notes")), ..Default::default() });
+    changes.next().await?;
+    client.put("{ada}.key", "").await?;
+    for name in ["ada/mail", "bob/notes", "ada/notes"] {
+        cluster.command_line().json(&["sql", "exec", name, "CREATE TABLE t (x)"]).await?;
+    }
+    let first = loop {
+        if let Some(change) = changes.next().await?.context("the stream has ended")?.changes.into_iter().next() {
+            break change;
+        }
+    };
+    assert_eq!((first.keys.len(), &first.databases[0].database), (0, &Some(database("ada", "notes"))));
     Ok(())
 }

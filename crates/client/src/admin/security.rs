@@ -1,5 +1,7 @@
 //! Roles, tokens, certificates, keys and the audit log.
 
+use std::time::Duration;
+
 use cirrus_proto::v1;
 use tonic::Request;
 
@@ -8,6 +10,9 @@ use crate::ClientError;
 use crate::raw::streams::next_in_time;
 use crate::transport::attempt::open_stream;
 use crate::transport::policy::AttemptError;
+
+/// A node that follows its audit log shows every second that it is alive.
+const AUDIT_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 const FOLLOW_AUDIT: &str = "/cirrus.v1.Access/FollowAudit";
 
@@ -103,7 +108,9 @@ impl Admin<'_> {
             open_stream(&node, self.raw.timeout(), FOLLOW_AUDIT, Request::new(request)),
         );
         let mut messages = opening.await.unwrap_or(Err(AttemptError::TimedOut(self.raw.timeout()))).map_err(broken)?;
-        while let Some(v1::FollowAuditResponse { events }) = next_in_time(&mut messages).await.map_err(broken)? {
+        while let Some(v1::FollowAuditResponse { events }) =
+            next_in_time(&mut messages, AUDIT_SILENCE_MAX).await.map_err(broken)?
+        {
             received(events).await;
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! Follows the changes of keys and databases. If the node that serves the stream is lost, another one goes on at the same position.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use cirrus_proto::v1::follow_request::Start;
 use cirrus_proto::v1::{FollowRequest, FollowResponse, WatchRequest, WatchResponse};
@@ -16,6 +17,8 @@ use crate::transport::request::Route;
 
 const FOLLOW: &str = "/cirrus.v1.Changes/Follow";
 const WATCH: &str = "/cirrus.v1.KeyValue/Watch";
+/// A node with many watchers sends a message only every 30 s. The connection's pings notice much sooner if the node has stopped.
+const SILENCE_MAX: Duration = Duration::from_secs(45);
 
 /// An open stream of changes.
 pub struct Changes {
@@ -47,7 +50,7 @@ impl RawClient {
 }
 
 impl Changes {
-    /// Returns the next message, which has no changes if there were none for a second. Returns `None` at the end of a stream with
+    /// Returns the next message, which has no changes if there were none for a while. Returns `None` at the end of a stream with
     /// `until_now`. Fails if no node serves the stream for as long as the client's timeout. A later call tries again from there.
     pub async fn next(&mut self) -> Result<Option<FollowResponse>, ClientError> {
         let mut retry: Option<Retry> = None;
@@ -60,8 +63,8 @@ impl Changes {
                 }
             };
             let message = match messages {
-                Messages::Follow(messages) => next_in_time(messages).await,
-                Messages::Watch(messages) => next_in_time(messages).await.map(|message| {
+                Messages::Follow(messages) => next_in_time(messages, SILENCE_MAX).await,
+                Messages::Watch(messages) => next_in_time(messages, SILENCE_MAX).await.map(|message| {
                     message.map(|WatchResponse { changes, position }| FollowResponse {
                         changes,
                         position,

@@ -1,4 +1,4 @@
-//! Opens streams that any node can serve, and on which the node shows every second or so that it is alive.
+//! Opens streams that any node can serve, and on which the node shows regularly that it is alive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,9 +13,6 @@ use crate::transport::attempt::{next_message, open_stream};
 use crate::transport::node::Node;
 use crate::transport::policy::AttemptError;
 use crate::transport::request::Route;
-
-/// A watcher leaves a node that has been silent for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 impl RawClient {
     /// Finds a node that serves a stream.
@@ -60,7 +57,7 @@ impl RawClient {
     }
 }
 
-/// Waits for the next message of a node that is alive.
-pub(crate) async fn next_in_time<M>(messages: &mut Streaming<M>) -> Result<Option<M>, AttemptError> {
-    timeout(SILENCE_MAX, next_message(messages)).await.unwrap_or(Err(AttemptError::TimedOut(SILENCE_MAX)))
+/// Waits for the next message of a stream that is never silent for as long as `limit`.
+pub(crate) async fn next_in_time<M>(messages: &mut Streaming<M>, limit: Duration) -> Result<Option<M>, AttemptError> {
+    timeout(limit, next_message(messages)).await.unwrap_or(Err(AttemptError::TimedOut(limit)))
 }

@@ -16,7 +16,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason, SHARDS_MAX};
-use cirrus_replication::{Recipient, Replication, Shard};
+use cirrus_replication::{LogTail, Recipient, Replication, Shard};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -215,14 +215,20 @@ impl ReplicaReader {
         Ok(self.ask_replicas(cursor.shard_id, Kind::ReadLog(*cursor)).await?.segment.unwrap_or_default())
     }
 
-    /// Waits for a moment for entries after a cursor. Returns whether there are any.
-    pub async fn await_log(&self, cursor: &LogCursor) -> Result<bool, Failure> {
-        let answer = self.ask_replicas(cursor.shard_id, Kind::AwaitLog(cursor.index)).await?;
+    /// Waits for a moment until a replica has applied an entry, which is a cursor's last one or the next. Returns its last applied index.
+    pub async fn await_log(&self, cursor: &LogCursor, index: u64) -> Result<u64, Failure> {
+        let answer = self.ask_replicas(cursor.shard_id, Kind::AwaitLog(index.saturating_sub(1))).await?;
         let applied_index = answer.position.unwrap_or_default().index;
         if applied_index < cursor.index {
             self.log_end_after(cursor).await?;
         }
-        Ok(applied_index > cursor.index)
+        Ok(applied_index)
+    }
+
+    /// Returns the entries that this node's replica applies from now on, if it has one that follows its leader.
+    pub fn tail_log(&self, shard_id: u32) -> Option<LogTail> {
+        let shard = self.replication.shard(shard_id).filter(|shard| self.check_follows_leader(shard).is_ok())?;
+        Some(shard.tail_log())
     }
 
     /// Returns the index of [`Self::log_end`]. Refuses a cursor beyond the shard's log, whose reader would miss the entries in between.

@@ -1,7 +1,6 @@
 //! `Changes.Follow` and `KeyValue.Watch`: streams of changes. A watcher is a client that reads one of them.
 //!
-//! Opening a stream counts as a request, and large messages count by their size. A stream that begins in the past also pays for its
-//! processor time until it has caught up. After that it does not, since other users' writes determine how much of the log it must skip.
+//! Opening a stream counts as a request. After that, it pays for its processor time, and for large messages by their size.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -16,7 +15,7 @@ use cirrus_history::{ChangeFeed, Subscription};
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::follow_request::Start;
-use cirrus_proto::v1::{ChangedKey, FollowRequest, FollowResponse, WatchRequest, WatchResponse};
+use cirrus_proto::v1::{ChangedKey, FollowRequest, FollowResponse, SqlDatabase, WatchRequest, WatchResponse};
 use cirrus_proto::{Failure, Reason, routing};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
@@ -28,9 +27,11 @@ use crate::authorization::Authorizer;
 use crate::context::RequestContext;
 use crate::metering::Meter;
 
-/// If reading the next changes takes this long, the last position is sent again, so that the client knows that the node is alive.
-const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_millis(1500);
-/// A stream that catches up counts as another request after this much processor time, and waits as a request would.
+/// If the next message is this late, the last position is sent again, so that the client knows that the stream is alive.
+const LATE_AFTER: Duration = Duration::from_millis(500);
+/// How long a stream waits for its user's debt before it asks again.
+const DEBT_WAIT_MAX: Duration = Duration::from_millis(1500);
+/// A stream counts as another request after this much processor time, and waits as a request would.
 const CPU_PER_REQUEST: Duration = Duration::from_millis(20);
 
 /// Opens the streams of watchers.
@@ -45,7 +46,9 @@ pub(crate) struct Watchers {
 
 /// The state of an open stream.
 struct Open {
-    messages: Messages<FollowResponse>,
+    /// Each comes with the time after which the next one is due.
+    messages: Messages<(FollowResponse, Duration)>,
+    due_after: Duration,
     watched: Watched,
     meter: Meter,
     position: String,
@@ -53,22 +56,17 @@ struct Open {
     _permit: Permit,
 }
 
-/// Reads a subscription, at its watcher's cost while that is in the past.
+/// Reads a subscription, at its watcher's cost.
 struct Reader {
     subscription: Subscription,
     meter: Meter,
-    /// The time up to which the watcher pays; 0 if it began in the present.
-    pays_until_ms: u64,
     uncounted_cpu: Duration,
 }
 
 impl Reader {
     async fn next(&mut self) -> Result<Option<FollowResponse>, Failure> {
-        if !self.subscription.is_before(self.pays_until_ms) {
-            return self.subscription.next().await;
-        }
         while self.uncounted_cpu >= CPU_PER_REQUEST {
-            match self.meter.enter(Instant::now() + SIGN_OF_LIFE_INTERVAL).await {
+            match Box::pin(self.meter.enter(Instant::now() + DEBT_WAIT_MAX)).await {
                 Ok(_) => self.uncounted_cpu = Duration::ZERO,
                 Err(failure) => tokio::time::sleep(failure.retry_after.ok_or(failure)?).await,
             }
@@ -90,11 +88,14 @@ struct Watched {
     caller: Caller,
     prefix: Bytes,
     user: Bytes,
+    database: Option<SqlDatabase>,
 }
 
 impl Watched {
     fn resource(&self) -> Resource<'_> {
-        if self.prefix.is_empty() && !self.user.is_empty() {
+        if let Some(database) = &self.database {
+            Resource::Database(&database.user, &database.dbname)
+        } else if self.prefix.is_empty() && !self.user.is_empty() {
             Resource::User(&self.user)
         } else {
             Resource::Prefix(&self.prefix)
@@ -170,26 +171,33 @@ impl Watchers {
         has_databases: bool,
     ) -> Result<Messages<FollowResponse>, Failure> {
         let (authorizer, caller) = (self.authorizer.clone(), context.caller.clone());
-        let watched = Watched { authorizer, caller, prefix: request.prefix.clone(), user: request.user.clone() };
+        let FollowRequest { prefix, user, database, .. } = request.clone();
+        let watched = Watched { authorizer, caller, prefix, user, database };
         self.authorizer.check_with_latest(&watched.caller, Action::Read, watched.resource()).await?;
         self.cluster.check_speaks_for_cluster()?;
         let meter = Meter::new(&self.evaluators, &watched.caller, watched.resource().user().unwrap_or_default());
         drop(meter.enter(context.deadline).await?);
-        let pays_until_ms = match &request.start {
-            Some(Start::Position(position)) if position.is_empty() => 0,
-            Some(_) => self.cluster.now_ms(),
-            None => 0,
-        };
-        let opening = meter.measure_future(self.feed.follow(request, has_databases, watched.holder_of()));
+        let answers = context.origin.as_ref().map(|origin| origin.answers.clone());
+        let has_room = Box::new(move || answers.as_ref().is_none_or(|answers| !answers.is_full()));
+        let opening = meter.measure_future(self.feed.follow(request, has_databases, watched.holder_of(), has_room));
         let opening = tokio::time::timeout(self.opening_timeout, opening);
         let late = |_| Failure::new(Reason::DeadlineExceeded, "the stream's beginning was not found in time");
         let subscription = opening.await.map_err(late)??;
-        let reader = Reader { subscription, meter: meter.clone(), pays_until_ms, uncounted_cpu: Duration::ZERO };
+        let due_after = subscription.progress_interval();
+        let reader = Reader { subscription, meter: meter.clone(), uncounted_cpu: Duration::ZERO };
         let messages = stream::try_unfold(reader, |mut reader| async move {
-            Ok(reader.next().await?.map(|message| (message, reader)))
+            Ok(reader.next().await?.map(|message| ((message, reader.subscription.progress_interval()), reader)))
         })
         .boxed();
-        let open = Open { messages, watched, meter, position: String::new(), stopping: self.stopping.clone(), _permit };
+        let open = Open {
+            messages,
+            due_after,
+            watched,
+            meter,
+            position: String::new(),
+            stopping: self.stopping.clone(),
+            _permit,
+        };
         Ok(stream::try_unfold(open, next).boxed())
     }
 }
@@ -198,8 +206,11 @@ async fn next(mut open: Open) -> Result<Option<(FollowResponse, Open)>, Failure>
     let message = tokio::select! {
         biased;
         failure = open.stopping.wait() => return Err(failure),
-        message = open.messages.try_next() => message?,
-        () = tokio::time::sleep(SIGN_OF_LIFE_INTERVAL) => {
+        message = open.messages.try_next() => message?.map(|(message, due_after)| {
+            open.due_after = due_after;
+            message
+        }),
+        () = tokio::time::sleep(open.due_after + LATE_AFTER) => {
             Some(FollowResponse { position: open.position.clone(), ..Default::default() })
         }
     };

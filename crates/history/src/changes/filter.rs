@@ -4,13 +4,17 @@ use bytes::Bytes;
 use cirrus_encryption::Keys;
 use cirrus_engine::tables::{self, UserData};
 use cirrus_engine::{effect, restoring};
-use cirrus_evaluator::databases::database_message;
+use cirrus_evaluator::databases::{database_id, database_message};
 use cirrus_proto::Failure;
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{CommandRecord, Effect, LogCursor, UserGeneration};
+use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::name::{ProcedureName, is_name};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Cause, Change, ChangedDatabase, ChangedKey, FollowRequest, KeyValuePair, RequestId, SlotRange};
+use cirrus_sql::DatabaseId;
+
+use super::index::Interest;
 
 /// Maximum length of a prefix, a user and a procedure, in bytes.
 const FILTER_BYTES_MAX: usize = 4096;
@@ -19,6 +23,8 @@ pub(super) struct Filter {
     prefix: Bytes,
     user: Bytes,
     has_databases: bool,
+    /// If set, nothing else passes.
+    database: Option<DatabaseId>,
     /// The library, its version and its function. Each may be left open.
     procedure: Option<(String, Option<u64>, Option<String>)>,
     with_restores: bool,
@@ -31,6 +37,7 @@ impl Filter {
         request: &FollowRequest,
         has_databases: bool,
         holder: Option<UserGeneration>,
+        limits: &SqlLimits,
     ) -> Result<Filter, Failure> {
         let FollowRequest { prefix, user, procedure, .. } = request;
         for (field, bytes) in [("prefix", prefix.len()), ("user", user.len()), ("procedure", procedure.len())] {
@@ -41,15 +48,36 @@ impl Filter {
                 ));
             }
         }
+        let database = request
+            .database
+            .as_ref()
+            .map(|database| cirrus_engine::named_database(Some(database)).map(database_id))
+            .transpose()?;
+        if let Some(database) = &database {
+            database.check(limits)?;
+            if !prefix.is_empty() || !user.is_empty() {
+                return Err(Failure::invalid_field("database", "cannot be combined with prefix or user"));
+            }
+        }
         let procedure = (!procedure.is_empty()).then(|| parse_procedure(procedure)).transpose()?;
         Ok(Filter {
             prefix: prefix.clone(),
-            user: user.clone(),
+            user: database.as_ref().map_or(user, |database| &database.user).clone(),
+            database,
             has_databases: has_databases && prefix.is_empty(),
             procedure,
             with_restores: request.with_restores,
             holder,
         })
+    }
+
+    pub(super) fn interest(&self) -> Interest {
+        match &self.database {
+            Some(database) => Interest::Database(database.clone()),
+            None if !self.user.is_empty() => Interest::User(self.user.clone()),
+            None if !self.prefix.is_empty() => Interest::Prefix(self.prefix.clone()),
+            None => Interest::Everything,
+        }
     }
 
     /// Returns the only slot in which something can pass, if there is one.
@@ -89,11 +117,11 @@ impl Filter {
         }
         for effect in command.effects {
             match tables::user_data(effect.table()) {
-                Some(UserData::Keys) => keys.extend(self.key(effect, cursor, ring)?),
+                Some(UserData::Keys) if self.database.is_none() => keys.extend(self.key(effect, cursor, ring)?),
                 Some(UserData::Databases) if self.has_databases => {
                     databases.extend(self.database(effect, cursor, ring)?)
                 }
-                Some(UserData::Databases) | None => {}
+                Some(_) | None => {}
             }
         }
         let request_id =
@@ -134,7 +162,9 @@ impl Filter {
     fn database(&self, effect: &Effect, cursor: &LogCursor, ring: &Keys) -> Result<Option<ChangedDatabase>, Failure> {
         let passes =
             |user: &Bytes| (self.user.is_empty() || *user == self.user) && cursor.follows(SlotRange::of_user(user));
-        let Some(id) = cirrus_sql::database_of_entry(&effect.key).filter(|id| passes(&id.user)) else {
+        let Some(id) = cirrus_sql::database_of_entry(&effect.key)
+            .filter(|id| passes(&id.user) && self.database.as_ref().is_none_or(|only| only == id))
+        else {
             return Ok(None);
         };
         let entry = effect::value_after(&*ring.open_effect(effect)?)

@@ -191,7 +191,7 @@ impl Past {
                 }
                 cursor.finish(&segment);
                 if segment.last_index == segment.after_index {
-                    self.reader.await_log(&cursor).await?;
+                    self.reader.await_log(&cursor, cursor.index + 1).await?;
                 }
             }
             reached.push(cursor);

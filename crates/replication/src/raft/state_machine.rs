@@ -132,6 +132,9 @@ impl StateMachine {
                     self.position.clock_ms = self.position.clock_ms.max(proposal.clock_ms);
                 }
                 self.position.slots = proposal.own_slots.map(pb::OwnSlots::range).or(self.position.slots);
+                if let Some(published) = &mut staged.published {
+                    published.push(pb::LoggedProposal { index: log_id.index, proposal: Some(proposal.clone()) });
+                }
                 staged.batch.effects.extend(proposal.effects);
                 staged.proposals += 1;
                 (staged.own_slots, staged.new_shard_head) = (proposal.own_slots, proposal.new_shard_head);
@@ -144,7 +147,7 @@ impl StateMachine {
     /// Writes the batch, and then sends the replies that waited for it.
     async fn commit(&mut self, staged: Staged) -> io::Result<()> {
         self.make_room().await?;
-        let Staged { mut batch, responses, proposals, own_slots, new_shard_head, .. } = staged;
+        let Staged { mut batch, responses, proposals, own_slots, new_shard_head, published, .. } = staged;
         let applied_index = batch.applied.index;
         if proposals > 0 {
             batch.effects.push(pb::Effect {
@@ -165,7 +168,8 @@ impl StateMachine {
             self.flush().await?;
         }
         self.write_back_if_due().await?;
-        self.positions.advance(pb::LogCursor { index: applied_index, fence: Some(self.fence), ..self.position });
+        self.positions
+            .advance(pb::LogCursor { index: applied_index, fence: Some(self.fence), ..self.position }, published);
         self.applied.set_next(applied_index + 1);
         for (responder, outcome) in responses {
             responder.send(outcome);
@@ -222,12 +226,23 @@ struct Staged {
     own_slots: Option<pb::OwnSlots>,
     new_shard_head: Option<pb::Effect>,
     bytes: usize,
+    /// Copies of the proposals, if somebody watches this shard's changes.
+    published: Option<Vec<pb::LoggedProposal>>,
 }
 
 impl Staged {
-    fn new() -> Self {
+    fn new(positions: &Positions) -> Self {
+        let published = positions.has_subscriber().then(Vec::new);
         let batch = ApplyBatch { effects: Vec::new(), applied: pb::LogId::default(), membership: None };
-        Staged { batch, responses: Vec::new(), proposals: 0, own_slots: None, new_shard_head: None, bytes: 0 }
+        Staged {
+            batch,
+            responses: Vec::new(),
+            proposals: 0,
+            own_slots: None,
+            new_shard_head: None,
+            bytes: 0,
+            published,
+        }
     }
 }
 
@@ -267,7 +282,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut staged = Staged::new();
+        let mut staged = Staged::new(&self.positions);
         let mut waiting = false;
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
@@ -279,7 +294,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             waiting = true;
             let stops_here = self.stops.are_at(index);
             if staged.bytes >= APPLY_BYTES_MAX || staged.own_slots.is_some() || stops_here {
-                self.commit(std::mem::replace(&mut staged, Staged::new())).await?;
+                self.commit(std::mem::replace(&mut staged, Staged::new(&self.positions))).await?;
                 waiting = false;
             }
             if stops_here {

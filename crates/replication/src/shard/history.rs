@@ -1,4 +1,4 @@
-//! Reads the proposals that have taken effect from a replica's log.
+//! Reads the proposals that have taken effect: from a replica's log, or as they are applied.
 
 use std::sync::Arc;
 
@@ -11,8 +11,9 @@ use cirrus_proto::v1::Cause;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{EncodedEntry, ShardLog};
 use prost::Message as _;
+use tokio::sync::mpsc;
 
-use crate::raft::positions::Positions;
+use crate::raft::positions::{AppliedBatch, Positions};
 use crate::raft::state_machine::admits;
 
 /// The size of the entries that one call reads, unless the first one is larger.
@@ -23,6 +24,7 @@ const COMPARED_MAX: usize = 64;
 const SKIPPED_MAX: usize = 16;
 
 /// The applied part of a replica's log.
+#[derive(Clone)]
 pub(super) struct History {
     log: ShardLog,
     positions: Arc<Positions>,
@@ -55,6 +57,11 @@ impl History {
         })
     }
 
+    pub(super) fn tail(&self) -> LogTail {
+        let (after_index, batches) = self.positions.subscribe();
+        LogTail { history: self.clone(), after_index, batches }
+    }
+
     /// Returns the next applied entries after a cursor. The segment is empty if there are none.
     pub(super) async fn read(&self, cursor: LogCursor) -> Result<LogSegment, Failure> {
         let (log, applied) = (self.log.clone(), self.position().index);
@@ -67,6 +74,39 @@ impl History {
             true => read(&log, &cursor, applied),
         };
         threads::spawn_blocking(reading).await.map_err(Failure::internal)?
+    }
+}
+
+/// The entries that a replica applies, without reading or decoding them again. A replica has one of these at a time.
+pub struct LogTail {
+    history: History,
+    /// The batches have the entries after this one. Earlier ones come from the log.
+    after_index: u64,
+    batches: mpsc::Receiver<AppliedBatch>,
+}
+
+impl LogTail {
+    /// Waits for entries after a cursor that is known to fit the log. The segment may be empty. Returns `None` once no more entries come
+    /// this way: the reader was too slow, or the replica got a snapshot. Dropping the future loses nothing.
+    ///
+    /// # Errors
+    /// Like [`Shard::read_log`](crate::Shard::read_log).
+    pub async fn next(&mut self, cursor: &LogCursor) -> Result<Option<LogSegment>, Failure> {
+        while cursor.index >= self.after_index {
+            let Some(AppliedBatch { after_index, proposals, end }) = self.batches.recv().await else { return Ok(None) };
+            self.after_index = after_index;
+            if (after_index..end.index).contains(&cursor.index) {
+                let mut segment =
+                    LogSegment { last_index: end.index, fence: end.fence, ..LogSegment::empty_at(cursor) };
+                for LoggedProposal { index, proposal } in
+                    proposals.into_iter().filter(|entry| entry.index > cursor.index)
+                {
+                    add(&mut segment, index, proposal.unwrap_or_default())?;
+                }
+                return Ok(Some(segment));
+            }
+        }
+        self.history.read(*cursor).await.map(Some)
     }
 }
 
@@ -117,26 +157,30 @@ fn read(log: &ShardLog, cursor: &LogCursor, applied: u64) -> Result<LogSegment, 
     let (mut segment, mut fence) = (LogSegment::empty_at(cursor), cursor.fence.unwrap_or_default());
     for encoded in entries {
         segment.last_index = encoded.index;
-        let Some(mut proposal) = proposal_in(&encoded)? else { continue };
+        let Some(proposal) = proposal_in(&encoded)? else { continue };
         // An empty entry has term 0, so the test leaves it out, too.
         if !admits(&fence, encoded.term, &proposal) {
             continue;
         }
         (fence.term, fence.sequence) = (proposal.term, proposal.sequence);
-        if proposal.clock_ms == 0 {
-            describe_as_one_command(&mut proposal)?;
-        }
-        for secret in
-            proposal.effects.iter_mut().filter(|effect| SecurityRecord::is_secret(effect.table(), &effect.key))
-        {
-            secret.change = Some(effect::Change::Delete(true));
-        }
-        if is_history(&proposal) {
-            segment.clock_ms = segment.clock_ms.max(proposal.clock_ms);
-            segment.entries.push(LoggedProposal { index: encoded.index, proposal: Some(proposal) });
-        }
+        add(&mut segment, encoded.index, proposal)?;
     }
     Ok(LogSegment { fence: Some(fence), ..segment })
+}
+
+/// Adds a proposal that has taken effect, as far as readers get to see it.
+fn add(segment: &mut LogSegment, index: u64, mut proposal: Proposal) -> Result<(), Failure> {
+    if proposal.clock_ms == 0 {
+        describe_as_one_command(&mut proposal)?;
+    }
+    for secret in proposal.effects.iter_mut().filter(|effect| SecurityRecord::is_secret(effect.table(), &effect.key)) {
+        secret.change = Some(effect::Change::Delete(true));
+    }
+    if is_history(&proposal) {
+        segment.clock_ms = segment.clock_ms.max(proposal.clock_ms);
+        segment.entries.push(LoggedProposal { index, proposal: Some(proposal) });
+    }
+    Ok(())
 }
 
 /// Completes a proposal of version 0.1, which did not say which effects belong to which command.

@@ -68,6 +68,7 @@ use crate::state_view::StateView;
 use crate::timing::Timing;
 use crate::transport::links::Links;
 
+pub use self::history::LogTail;
 pub use self::leader_view::LeaderView;
 pub use self::report::ShardReport;
 pub use self::submitted::Submitted;

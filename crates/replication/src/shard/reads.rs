@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Shard;
+use super::history::LogTail;
 use crate::errors::no_quorum;
 use crate::raft::state_hash::hash_paused;
 use crate::state_view::MemoryView;
@@ -97,6 +98,11 @@ impl Shard {
     /// HISTORY_PURGED, also if the cursor does not fit the log; INTERNAL if the log is unreadable.
     pub async fn read_log(&self, cursor: LogCursor) -> Result<LogSegment, Failure> {
         self.history.read(cursor).await
+    }
+
+    /// Begins to pass on the entries that this replica applies. That ends an earlier tail.
+    pub fn tail_log(&self) -> LogTail {
+        self.history.tail()
     }
 
     /// Returns the hash of this replica's state after the entry at `index`. Reads the whole state on a blocking thread, at a rate of at

@@ -115,7 +115,7 @@ impl Default for LimitsSection {
             answer_idle_ms: 60_000,
             requests_in_flight: 16_384,
             scan_streams: 256,
-            watchers: 256,
+            watchers: 16_384,
             pipeline_streams: 512,
             pipeline_requests: 1024,
             pipeline_bytes: 4 * 1024 * 1024,
