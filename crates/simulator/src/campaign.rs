@@ -33,7 +33,9 @@ const REPEAT_EVERY: u64 = 100;
 
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total` is not among them: openraft already
 /// refuses the proposals of a deposed leader, so that its fence is only a second barrier.
-const RARE_PATHS: [(&str, &str); 26] = [
+const RARE_PATHS: [(&str, &str); 28] = [
+    ("watched_changes", "changes that watchers saw"),
+    ("cirrus_watcher_log_reads_total", "reads of the log for watchers that were behind"),
     ("cirrus_splits_total", "replicas that were split"),
     ("cirrus_requests_rerouted_total", "requests that arrived after a split"),
     ("cirrus_group_wakes_total", "sleeping groups that were woken"),

@@ -6,6 +6,7 @@
 //! | `backups` | makes backups, and asks what can be restored | that it can, in a new cluster (`spare`) |
 //! | `key_ring` | copies the key ring, rotates keys, erases users | that only these destroy the copy's key |
 //! | `roles` | grants and revokes | that an acknowledged change is in force |
+//! | `watchers` | watches counters | that each change arrives once, in order |
 //! | `disaster` | destroys a majority, and recovers | that the survivors serve, and have the data |
 
 mod backups;
@@ -15,6 +16,7 @@ mod key_ring;
 mod ledger;
 mod roles;
 mod spare;
+mod watchers;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -71,6 +73,7 @@ impl Workloads {
             others.push(spawn_local(roles::run(client.clone(), config.clone(), site.clone())));
         }
         others.extend((0..2).map(|_| spawn_local(ledger.clone().run(client.clone(), site.clone()))));
+        others.push(spawn_local(watchers::run(client.clone(), site.clone())));
         let key_ring =
             site.settings.encrypts.then(|| spawn_local(key_ring::run(client.clone(), ledger.clone(), site.clone())));
         let backups = site.settings.archives.then(|| spawn_local(Backups::run(client.clone(), site.clone())));
