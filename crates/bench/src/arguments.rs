@@ -17,7 +17,7 @@ pub struct BenchArgs {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum BenchCommand {
-    /// Measure puts, gets or procedure calls by many concurrent clients, on Cirrus or another system.
+    /// Measure puts, gets, calls, queues, watchers or YCSB with many concurrent clients, on Cirrus or another system.
     Kv(KvArgs),
     /// Fill a cluster with SQLite databases, and measure their size and the speed of reads and writes.
     Sql(SqlArgs),
@@ -47,9 +47,15 @@ pub struct KvArgs {
     /// Size of each value, in bytes.
     #[arg(long, default_value_t = 256)]
     pub value_bytes: usize,
-    /// Number of different keys. All are used equally often.
+    /// Number of different keys. All are used equally often, except by YCSB's workloads.
     #[arg(long, default_value_t = 10_000, value_parser = RangedU64ValueParser::<u64>::new().range(1..=1_000_000_000_000))]
     pub keys: u64,
+    /// Do not store the keys first, since an earlier run with the same --keys and --value-bytes has.
+    #[arg(long)]
+    pub skip_load: bool,
+    /// Keep this many watchers open on one node, of prefixes that nobody writes (Cirrus only).
+    #[arg(long, default_value_t = 0, value_parser = RangedU64ValueParser::<usize>::new().range(0..=1_000_000))]
+    pub idle_watchers: usize,
     /// The share of gets in `--op mixed`, in percent.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub get_percent: u8,

@@ -57,6 +57,16 @@ pub(crate) trait Session: Send + 'static {
 
     /// Calls a procedure that adds one to the number stored under the key.
     fn call(&mut self, key: Bytes) -> impl Future<Output = Result<(), OperationError>> + Send;
+
+    /// Reads up to `pairs` pairs from a key on, and returns their number.
+    fn scan(&mut self, _key: Bytes, _pairs: u64) -> impl Future<Output = Result<u64, OperationError>> + Send {
+        async { Err(OperationError::new("UNSUPPORTED", "the bench cannot scan this system")) }
+    }
+
+    /// Takes the first job of the queue, and appends one with this value.
+    fn cycle(&mut self, _value: Bytes) -> impl Future<Output = Result<(), OperationError>> + Send {
+        async { Err(OperationError::new("UNSUPPORTED", "the bench has no queue for this system")) }
+    }
 }
 
 /// One client's streams, for many requests at a time.
@@ -100,6 +110,15 @@ pub(crate) async fn perform<S: Session>(
         Request::Put { key, value } => session.put(key, value).await,
         Request::Get { key } => Answer::Value(session.get(key).await?).check(value_bytes),
         Request::Call { key } => session.call(key).await,
+        Request::Modify { key, value } => {
+            Answer::Value(session.get(key.clone()).await?).check(value_bytes)?;
+            session.put(key, value).await
+        }
+        Request::Scan { key, pairs } => match session.scan(key, pairs).await? {
+            found if found == pairs => Ok(()),
+            found => Err(OperationError::new("MISSING_VALUE", format!("a scan found {found} of {pairs} pairs"))),
+        },
+        Request::Cycle { value } => session.cycle(value).await,
     }
 }
 

@@ -15,7 +15,7 @@
 //! neither gRPC target has more connections than the other.
 //!
 //! Invariants:
-//! - Every target gets the same work: keys of equal length, drawn uniformly from the same set; incompressible values of the same size; and
+//! - Every target gets the same work: keys of equal length, drawn alike from the same set; incompressible values of the same size; and
 //!   the same number of clients. A client's sequence of requests depends only on its number.
 //! - Latency is measured from the moment when the driver gets the request until the answer has been decoded and checked. A read that finds
 //!   no value is an error.
@@ -141,15 +141,17 @@ fn runtime(threads: usize) -> anyhow::Result<tokio::runtime::Runtime> {
 
 async fn measure_target(args: &KvArgs, target: Target) -> anyhow::Result<Report> {
     target.system.require_support(args.operation, args.mode)?;
+    anyhow::ensure!(
+        args.idle_watchers == 0 || target.system == System::Cirrus,
+        "--idle-watchers: only for Cirrus, not {}",
+        target.system
+    );
     let plan = load::Plan::new(args)?;
     let measurement = match target.system {
         System::Cirrus => {
             let driver =
                 CirrusDriver::connect(&target.endpoints, &args.credentials, args.connections, plan.patience).await?;
-            match args.mode {
-                Mode::Unary => load::run(&driver, &plan).await?,
-                Mode::Pipeline => load::run_pipelined(&driver, &plan, args.window).await?,
-            }
+            load::run_on_cirrus(&driver, &plan, args).await?
         }
         System::Etcd => {
             let driver = EtcdDriver::connect(&target.endpoints, args.connections, plan.patience).await?;

@@ -11,13 +11,13 @@ use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use crate::arguments::KvArgs;
+use crate::arguments::{KvArgs, Mode};
 use crate::driver::cirrus::CirrusDriver;
 use crate::driver::{Answer, Driver, PipelinedSession, ServerTime, Session, perform};
 use crate::format;
 use crate::processor;
 use crate::recorder::{OperationError, Recorder, Window};
-use crate::workload::{KeySpace, Operation, RequestSource, ValuePool};
+use crate::workload::{KeySpace, Operation, Request, RequestSource, ValuePool};
 
 /// What to measure. It is the same for every target.
 #[derive(Clone, Debug)]
@@ -29,6 +29,8 @@ pub(crate) struct Plan {
     length: Duration,
     keys: KeySpace,
     values: ValuePool,
+    /// Whether all keys must be stored first.
+    stores_keys: bool,
     /// How long to wait for the target to become ready.
     pub(crate) patience: Duration,
 }
@@ -44,12 +46,13 @@ impl Plan {
             length: Duration::from_secs_f64(args.seconds),
             keys: KeySpace::new(args.operation, args.keys),
             values: ValuePool::new(args.value_bytes),
+            stores_keys: args.operation.reads_values() && !args.skip_load,
             patience: Duration::from_secs_f64(args.connect_seconds),
         })
     }
 
     fn source(&self, client: usize) -> RequestSource {
-        RequestSource::new(self.operation, self.get_percent, self.keys, self.values.clone(), client)
+        RequestSource::new(self.operation, self.get_percent, self.keys, self.values.clone(), (client, self.clients))
     }
 }
 
@@ -78,16 +81,35 @@ pub(crate) async fn run_pipelined(driver: &CirrusDriver, plan: &Plan, in_flight:
     drive(driver, plan, sessions, move |session, work| ask_by_window(session, work, in_flight)).await
 }
 
+/// Runs any operation on Cirrus, beside the idle watchers that the arguments ask for.
+pub(crate) async fn run_on_cirrus(driver: &CirrusDriver, plan: &Plan, args: &KvArgs) -> anyhow::Result<Measurement> {
+    if plan.stores_keys {
+        store_pipelined(driver, plan).await.context(STORING)?;
+    }
+    let (plan, idle) = (&Plan { stores_keys: false, ..plan.clone() }, driver.idle_watchers(args.idle_watchers).await?);
+    let mut measurement = match args.mode {
+        Mode::Unary if plan.operation == Operation::Watch => {
+            driver.measure_watchers(plan.clients, plan.source(0).put_of(0).1, plan.warmup, plan.length).await?
+        }
+        Mode::Unary => run(driver, plan).await?,
+        Mode::Pipeline => run_pipelined(driver, plan, args.window).await?,
+    };
+    idle.note_errors(&mut measurement.notes);
+    Ok(measurement)
+}
+
+const STORING: &str = "storing the keys that will be read";
+
 async fn prepare<D: Driver>(driver: &D, plan: &Plan) -> anyhow::Result<()> {
     driver.prepare(plan.operation).await.context("preparing the target")?;
-    if plan.operation.reads_values() {
-        store_all(driver, plan).await.context("storing the keys that will be read")?;
+    if plan.stores_keys {
+        store_all(driver, plan).await.context(STORING)?;
     }
     Ok(())
 }
 
 /// Number of clients that connect at the same time.
-const CONNECTS_AT_ONCE: usize = 64;
+pub(crate) const CONNECTS_AT_ONCE: usize = 64;
 
 async fn sessions<D: Driver>(driver: &D, count: usize) -> anyhow::Result<Vec<D::Session>> {
     futures::stream::iter(0..count)
@@ -128,6 +150,42 @@ async fn store_all<D: Driver>(driver: &D, plan: &Plan) -> anyhow::Result<()> {
     let outcome = futures::future::try_join_all(stores).await.map(drop);
     progress.finish_and_clear();
     outcome
+}
+
+/// The puts in flight while a pipeline stores the keys have up to this many bytes, or are this many.
+const STORING_BYTES: usize = 4 << 20;
+const STORING_WINDOW_MAX: usize = 2048;
+
+/// Like [`store_all`], but quick enough for millions of keys.
+async fn store_pipelined(driver: &CirrusDriver, plan: &Plan) -> anyhow::Result<()> {
+    let window = (STORING_BYTES / (plan.values.value_bytes() + 1)).clamp(1, STORING_WINDOW_MAX);
+    let (progress, mut source, mut pipeline) = (progress_line(), plan.source(0), driver.pipeline(0, window));
+    let mut puts = (0..plan.keys.count()).map(|nth| source.put_of(nth)).map(|(key, value)| Request::Put { key, value });
+    let mut in_flight: Vec<Request> = puts.by_ref().take(window).collect();
+    in_flight.iter().enumerate().for_each(|(id, put)| pipeline.submit(id, put.clone()));
+    let (mut stored, mut stored_at) = (0, Instant::now());
+    while stored < plan.keys.count() {
+        match pipeline.completion().await {
+            (id, Ok(_)) => {
+                (stored, stored_at) = (stored + 1, Instant::now());
+                if let Some(put) = puts.next() {
+                    in_flight[id] = put.clone();
+                    pipeline.submit(id, put);
+                }
+                if stored % 10_000 == 1 {
+                    let [done, all] = [stored, plan.keys.count()].map(|count| format::thousands(count as f64));
+                    progress.set_message(format!("storing {done} of {all} keys"));
+                }
+            }
+            (id, Err(error)) => {
+                anyhow::ensure!(stored_at.elapsed() < plan.patience, "{}: {}", error.kind, error.message);
+                tokio::time::sleep(pause_after(&error).min(Duration::from_millis(1))).await;
+                pipeline.submit(id, in_flight[id].clone());
+            }
+        }
+    }
+    progress.finish_and_clear();
+    Ok(())
 }
 
 /// The state of one client.

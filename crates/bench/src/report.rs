@@ -34,6 +34,9 @@ pub struct Report {
     /// Number of gRPC connections to each endpoint; absent if every client had its own connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections: Option<usize>,
+    /// Number of watchers that were open meanwhile, and saw no change.
+    #[serde(default)]
+    pub idle_watchers: usize,
     /// Number of different keys.
     pub keys: u64,
     /// Size of each value, in bytes.
@@ -78,7 +81,7 @@ impl Report {
         let seconds = measurement.length.as_secs_f64();
         let per_operation = |time: Duration| time.as_secs_f64() * 1e6 / latencies.len() as f64;
         let server_time = measurement.server_time.filter(|_| !latencies.is_empty());
-        let script_time = server_time.filter(|_| args.operation == Operation::Call);
+        let script_time = server_time.filter(|_| args.operation.runs_scripts());
         Report {
             connections: target.system.shares_connections().then_some(args.connections),
             system: target.system,
@@ -87,6 +90,7 @@ impl Report {
             mode: args.mode,
             clients: args.clients,
             window: if args.mode == Mode::Pipeline { args.window } else { 1 },
+            idle_watchers: args.idle_watchers,
             keys: args.keys,
             value_bytes: args.value_bytes,
             seconds,
@@ -136,6 +140,9 @@ impl fmt::Display for Report {
             self.value_bytes,
             thousands(self.keys as f64)
         )?;
+        if self.idle_watchers > 0 {
+            write!(f, " · {} idle watchers", thousands(self.idle_watchers as f64))?;
+        }
         if let Some(processors) = self.generator_processors {
             write!(f, " · the load generator used {processors:.2} processors")?;
         }

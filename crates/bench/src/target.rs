@@ -52,7 +52,13 @@ impl System {
     pub(crate) fn require_support(self, operation: Operation, mode: Mode) -> anyhow::Result<()> {
         if mode == Mode::Pipeline {
             anyhow::ensure!(self == System::Cirrus, "--mode pipeline: only Cirrus has it, not {self}");
-            anyhow::ensure!(operation != Operation::Call, "--mode pipeline: a pipeline carries no procedure calls");
+            anyhow::ensure!(!operation.runs_scripts(), "--mode pipeline: a pipeline carries no procedure calls");
+            let needs_turns =
+                matches!(operation, Operation::Watch | Operation::YcsbD | Operation::YcsbE | Operation::YcsbF);
+            anyhow::ensure!(!needs_turns, "--mode pipeline: --op {} needs one request at a time", operation.name());
+        }
+        if matches!(operation, Operation::Queue | Operation::Watch | Operation::YcsbE) {
+            anyhow::ensure!(self == System::Cirrus, "--op {}: only for Cirrus, not {self}", operation.name());
         }
         if operation == Operation::Call {
             anyhow::ensure!(

@@ -3,11 +3,12 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand_distr::Zipf;
 use serde::{Deserialize, Serialize};
 
 /// The operation that every client repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub enum Operation {
     /// Stores a value.
     Put,
@@ -17,6 +18,22 @@ pub enum Operation {
     Mixed,
     /// Calls a procedure that reads a number, adds one and writes it back (Cirrus and Redis).
     Call,
+    /// Calls a procedure that takes the first job of a queue, and appends a new one (Cirrus).
+    Queue,
+    /// One put after the other, which every client watches. The latency is the time until a client sees it (Cirrus).
+    Watch,
+    /// YCSB A: half reads, half updates, of Zipfian keys.
+    YcsbA,
+    /// YCSB B: 95 % reads, 5 % updates.
+    YcsbB,
+    /// YCSB C: only reads.
+    YcsbC,
+    /// YCSB D: 95 % reads that prefer the newest keys, 5 % inserts.
+    YcsbD,
+    /// YCSB E: 95 % scans of up to 100 keys, 5 % inserts (Cirrus).
+    YcsbE,
+    /// YCSB F: half reads, half reads that are followed by an update.
+    YcsbF,
 }
 
 impl Operation {
@@ -27,21 +44,55 @@ impl Operation {
             Operation::Get => "get",
             Operation::Mixed => "mixed",
             Operation::Call => "call",
+            Operation::Queue => "queue",
+            Operation::Watch => "watch",
+            Operation::YcsbA => "ycsb-a",
+            Operation::YcsbB => "ycsb-b",
+            Operation::YcsbC => "ycsb-c",
+            Operation::YcsbD => "ycsb-d",
+            Operation::YcsbE => "ycsb-e",
+            Operation::YcsbF => "ycsb-f",
         }
     }
 
     /// Whether the operation reads values. If so, they must be stored before the measurement.
     pub(crate) fn reads_values(self) -> bool {
-        matches!(self, Operation::Get | Operation::Mixed)
+        !matches!(self, Operation::Put | Operation::Call | Operation::Queue | Operation::Watch)
+    }
+
+    /// Whether the operation calls a procedure.
+    pub(crate) fn runs_scripts(self) -> bool {
+        matches!(self, Operation::Call | Operation::Queue)
     }
 }
 
 /// One request to the target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Request {
-    Put { key: Bytes, value: Bytes },
-    Get { key: Bytes },
-    Call { key: Bytes },
+    Put {
+        key: Bytes,
+        value: Bytes,
+    },
+    Get {
+        key: Bytes,
+    },
+    Call {
+        key: Bytes,
+    },
+    /// A get, and then a put.
+    Modify {
+        key: Bytes,
+        value: Bytes,
+    },
+    /// Reads this many pairs, beginning with a key.
+    Scan {
+        key: Bytes,
+        pairs: u64,
+    },
+    /// Takes a job from the queue, and appends one with this value.
+    Cycle {
+        value: Bytes,
+    },
 }
 
 /// Keys of equal length, so that every request costs the same.
@@ -54,6 +105,12 @@ pub(crate) struct KeySpace {
 /// Number of digits in a key's name: enough for a trillion keys.
 const DIGITS: usize = 12;
 
+/// A prime above the largest number of keys, so that multiplying by it shuffles any key space.
+const SHUFFLE: u128 = 11_400_714_819_323_198_549;
+/// YCSB's constants (Cooper et al., "Benchmarking Cloud Serving Systems with YCSB", 2010).
+const ZIPF_EXPONENT: f64 = 0.99;
+const SCAN_PAIRS_MAX: u64 = 100;
+
 impl KeySpace {
     /// Creates the keys for an operation. Procedures change numbers under separate keys, since they cannot add to the values that puts
     /// store.
@@ -64,6 +121,11 @@ impl KeySpace {
 
     pub(crate) fn count(&self) -> u64 {
         self.count
+    }
+
+    /// Maps each index to another, far from that of its neighbours.
+    fn shuffled(&self, index: u64) -> u64 {
+        (u128::from(index) * SHUFFLE % u128::from(self.count)) as u64
     }
 
     pub(crate) fn key(&self, index: u64) -> Bytes {
@@ -116,29 +178,88 @@ pub(crate) struct RequestSource {
     keys: KeySpace,
     values: ValuePool,
     random: StdRng,
+    /// This client's number, and the number of clients.
+    client: (u64, u64),
+    /// Number of keys that this client has inserted. Each client has keys of its own, after those of the key space.
+    inserted: u64,
 }
 
 impl RequestSource {
-    pub(crate) fn new(operation: Operation, get_percent: u8, keys: KeySpace, values: ValuePool, client: usize) -> Self {
-        let random = StdRng::seed_from_u64(client as u64 + 1);
-        RequestSource { operation, get_percent, keys, values, random }
+    pub(crate) fn new(
+        operation: Operation,
+        get_percent: u8,
+        keys: KeySpace,
+        values: ValuePool,
+        (client, clients): (usize, usize),
+    ) -> Self {
+        let (random, client) = (StdRng::seed_from_u64(client as u64 + 1), (client as u64, clients as u64));
+        RequestSource { operation, get_percent, keys, values, random, client, inserted: 0 }
     }
 
-    /// Returns the next request, for a key that is drawn uniformly from the key space.
+    /// Returns the next request. Its key is drawn uniformly from the key space, unless the operation is one of YCSB's.
     pub(crate) fn next_request(&mut self) -> Request {
-        let key = self.keys.key(self.random.random_range(0..self.keys.count()));
-        let is_get = match self.operation {
-            Operation::Call => return Request::Call { key },
-            Operation::Put => false,
-            Operation::Get => true,
-            Operation::Mixed => self.random.random_range(0..100) < self.get_percent,
+        let (operation, percent) = (self.operation, self.random.random_range(0..100));
+        let (index, reads) = match operation {
+            Operation::Put | Operation::Call | Operation::Queue | Operation::Watch => (self.any(), false),
+            Operation::Get => (self.any(), true),
+            Operation::Mixed => (self.any(), percent < self.get_percent),
+            Operation::YcsbA | Operation::YcsbF => (self.popular(), percent < 50),
+            Operation::YcsbB => (self.popular(), percent < 95),
+            Operation::YcsbC => (self.popular(), true),
+            Operation::YcsbD | Operation::YcsbE if percent >= 95 => (self.new_index(), false),
+            Operation::YcsbD => (self.recent(), true),
+            Operation::YcsbE => (self.popular(), true),
         };
-        if is_get { Request::Get { key } } else { Request::Put { key, value: self.values.value(&mut self.random) } }
+        let (key, value) = (self.keys.key(index), self.values.value(&mut self.random));
+        match operation {
+            Operation::Call => Request::Call { key },
+            Operation::Queue => Request::Cycle { value },
+            Operation::YcsbE if reads => {
+                Request::Scan { key, pairs: self.random.random_range(1..=SCAN_PAIRS_MAX).min(self.keys.count - index) }
+            }
+            _ if reads => Request::Get { key },
+            Operation::YcsbF => Request::Modify { key, value },
+            _ => Request::Put { key, value },
+        }
     }
 
-    /// Returns the key with the number `index`, and a value for it. All keys are stored this way before they are read.
-    pub(crate) fn put_of(&mut self, index: u64) -> (Bytes, Bytes) {
-        (self.keys.key(index), self.values.value(&mut self.random))
+    fn any(&mut self) -> u64 {
+        self.random.random_range(0..self.keys.count)
+    }
+
+    /// Returns a key's place in the order of popularity, from 0.
+    fn rank(&mut self) -> u64 {
+        let ranks = Zipf::new(self.keys.count as f64, ZIPF_EXPONENT)
+            .expect("a key space has a key, and the exponent is positive");
+        (self.random.sample(ranks) as u64).clamp(1, self.keys.count) - 1
+    }
+
+    fn popular(&mut self) -> u64 {
+        let rank = self.rank();
+        self.keys.shuffled(rank)
+    }
+
+    fn inserted_index(&self, nth: u64) -> u64 {
+        self.keys.count + nth * self.client.1 + self.client.0
+    }
+
+    fn new_index(&mut self) -> u64 {
+        self.inserted += 1;
+        self.inserted_index(self.inserted - 1)
+    }
+
+    /// Prefers the keys that this client has inserted last, and then those that were stored last.
+    fn recent(&mut self) -> u64 {
+        let rank = self.rank();
+        match rank.checked_sub(self.inserted) {
+            None => self.inserted_index(self.inserted - 1 - rank),
+            Some(older) => self.keys.shuffled(self.keys.count - 1 - older),
+        }
+    }
+
+    /// Returns the `nth` key to store before any is read, and a value for it. The keys come in no order, as an application's would.
+    pub(crate) fn put_of(&mut self, nth: u64) -> (Bytes, Bytes) {
+        (self.keys.key(self.keys.shuffled(nth)), self.values.value(&mut self.random))
     }
 }
 
@@ -149,7 +270,7 @@ mod tests {
     use super::*;
 
     fn source(operation: Operation, keys: u64, client: usize) -> RequestSource {
-        RequestSource::new(operation, 50, KeySpace::new(operation, keys), ValuePool::new(256), client)
+        RequestSource::new(operation, 50, KeySpace::new(operation, keys), ValuePool::new(256), (client, 10))
     }
 
     #[test]
@@ -198,9 +319,46 @@ mod tests {
     }
 
     #[test]
+    fn ycsb_prefers_few_keys_and_reads_only_what_was_stored() {
+        for (operation, writes_percent) in [
+            (Operation::YcsbA, 50),
+            (Operation::YcsbB, 5),
+            (Operation::YcsbD, 5),
+            (Operation::YcsbE, 5),
+            (Operation::YcsbF, 50),
+        ] {
+            let mut source = source(operation, 1000, 3);
+            let mut stored: HashSet<Bytes> = (0..1000).map(|nth| source.put_of(nth).0).collect();
+            assert_eq!(stored.len(), 1000);
+            let (mut writes, mut reads) = (0_usize, std::collections::BTreeMap::<Bytes, usize>::new());
+            for _ in 0..10_000 {
+                match source.next_request() {
+                    Request::Get { key } | Request::Scan { key, .. } => {
+                        assert!(stored.contains(&key), "{operation:?} reads {key:?}");
+                        *reads.entry(key).or_default() += 1;
+                    }
+                    Request::Put { key, .. } | Request::Modify { key, .. } => {
+                        writes += 1;
+                        assert_eq!(stored.insert(key), matches!(operation, Operation::YcsbD | Operation::YcsbE));
+                    }
+                    other => panic!("{other:?}"),
+                }
+            }
+            assert!(writes.abs_diff(100 * writes_percent) < 150, "{operation:?}: {writes}");
+            // Of 1,000 Zipfian keys, the first gets 13 % of the requests. In D, that is another key after each insert.
+            let hottest_percent = 100 * reads.values().max().unwrap_or(&0) / (10_000 - writes);
+            assert_eq!(
+                (11..15).contains(&hottest_percent),
+                operation != Operation::YcsbD,
+                "{operation:?}: {hottest_percent}"
+            );
+        }
+    }
+
+    #[test]
     fn a_mix_holds_the_share_of_gets_that_was_asked_for() {
         let keys = KeySpace::new(Operation::Mixed, 100);
-        let mut source = RequestSource::new(Operation::Mixed, 90, keys, ValuePool::new(8), 0);
+        let mut source = RequestSource::new(Operation::Mixed, 90, keys, ValuePool::new(8), (0, 1));
         let gets = (0..10_000).filter(|_| matches!(source.next_request(), Request::Get { .. })).count();
         assert!((8_800..9_200).contains(&gets), "{gets}");
     }

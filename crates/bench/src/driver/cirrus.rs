@@ -8,6 +8,7 @@
 mod pipeline;
 #[cfg(test)]
 mod tests;
+pub(crate) mod watchers;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -17,7 +18,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use cirrus_client::{Authorization, Client, ClientConfig, ClientError};
 use cirrus_proto::v1::cluster_client::ClusterClient;
-use cirrus_proto::v1::{CallRequest, GetRequest, PutRequest, StatusRequest};
+use cirrus_proto::v1::{CallRequest, GetRequest, PutRequest, ScanRequest, StatusRequest};
 use tokio::task::JoinHandle;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
@@ -37,7 +38,24 @@ function incr(key, amount)
     _put(total, tostring(tonumber(_get(total) or '0') + tonumber(amount)))
     return sum
 end
+
+function cycle(queue, job)
+    local function append()
+        kv.put(string.format('{%s}/job/%012d', queue, kv.incr('{' .. queue .. '}/count')), job)
+    end
+    local first = kv.scan('{' .. queue .. '}/job/', {limit = 1})[1]
+    if first then
+        kv.delete(first.key)
+    else
+        for _ = 1, 99 do append() end
+    end
+    append()
+    return 1
+end
 ";
+/// `--op queue` calls this. The queue always has 100 jobs.
+const QUEUE_PROCEDURE: &str = "bench.cycle";
+const QUEUE: &[u8] = b"bench/queue";
 const PROCEDURE: &str = "bench.incr";
 
 /// How often to refresh the shard map. Waiting for an error is not enough, since a pipeline does not notice when a node forwards its
@@ -52,6 +70,8 @@ pub(crate) struct CirrusDriver {
     client: Client,
     /// The connections for pipelines, by node address. Each is opened when it is first used.
     channels: Vec<(String, Vec<Connection>)>,
+    /// For further connections.
+    config: ClientConfig,
     refresher: JoinHandle<()>,
     /// Total CPU time of all calls, as reported in their answers, in microseconds.
     script_us: Arc<AtomicU64>,
@@ -92,7 +112,7 @@ impl CirrusDriver {
                 drop(refreshed.raw().refresh().await);
             }
         });
-        Ok(CirrusDriver { client, channels, refresher, script_us: Arc::default() })
+        Ok(CirrusDriver { client, channels, config, refresher, script_us: Arc::default() })
     }
 
     /// Returns a clone of the client that all sessions share.
@@ -117,7 +137,7 @@ impl Driver for CirrusDriver {
     type Session = CirrusSession;
 
     async fn prepare(&self, operation: Operation) -> anyhow::Result<()> {
-        if operation == Operation::Call {
+        if operation.runs_scripts() {
             let upload = self.client.admin().upload_library(LIBRARY, LIBRARY_SOURCE);
             upload.await.with_context(|| format!("uploading library {LIBRARY:?}"))?;
         }
@@ -167,6 +187,21 @@ impl Session for CirrusSession {
             Some(1..) => Ok(()),
             _ => Err(OperationError::new("WRONG_RESULT", format!("a counter stands at {sum:?}"))),
         }
+    }
+
+    async fn scan(&mut self, start: Bytes, limit: u64) -> Result<u64, OperationError> {
+        Ok(self.client.raw().scan(ScanRequest { start, limit, ..Default::default() }).collect().await?.len() as u64)
+    }
+
+    async fn cycle(&mut self, job: Bytes) -> Result<(), OperationError> {
+        let call = CallRequest {
+            procedure: QUEUE_PROCEDURE.to_owned(),
+            key: QUEUE.into(),
+            args: vec![job],
+            ..Default::default()
+        };
+        self.script_us.fetch_add(self.client.raw().send(call).await?.cpu_us, Relaxed);
+        Ok(())
     }
 }
 

@@ -4,6 +4,7 @@ use super::*;
 
 fn report() -> Report {
     Report {
+        idle_watchers: 0,
         system: System::Etcd,
         endpoints: vec!["127.0.0.1:2379".to_owned()],
         operation: Operation::Put,

@@ -420,6 +420,8 @@ async fn measure(world: &World, operation: Operation, mode: Mode) -> Report {
         warmup_seconds: 0.1,
         value_bytes: 64,
         keys: 100,
+        skip_load: false,
+        idle_watchers: 0,
         get_percent: 50,
         target: None,
         mode,

@@ -123,6 +123,8 @@ fn arguments(operation: Operation, address: &str) -> KvArgs {
         warmup_seconds: 0.1,
         value_bytes: 100,
         keys: 10,
+        skip_load: false,
+        idle_watchers: 0,
         get_percent: 50,
         target: Some(Target { system: crate::System::Memcached, endpoints: vec![address.to_owned()] }),
         mode: Mode::Unary,

@@ -1,0 +1,21 @@
+//! `cirrus bench kv` checks each answer, so a run without errors shows that its workload does what it says.
+
+use anyhow::ensure;
+use cirrus_tests::cluster::TestCluster;
+use cirrus_tests::outcome::TestResult;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_an_error() -> TestResult {
+    let (cluster, _) = TestCluster::with_shape(1, 2).await?;
+    let cirrus = cluster.command_line();
+    let measure = async |operation| {
+        // It runs for several seconds, because one write on a busy machine may take a second.
+        let small =
+            ["--clients", "2", "--keys", "200", "--idle-watchers", "3", "--seconds", "4", "--warmup-seconds", "0"];
+        let report = cirrus.json(&[&["bench", "kv", "--op", operation][..], &small].concat()).await?;
+        ensure!(report["operations"].as_u64() > Some(0) && report["errors"] == serde_json::json!({}), "{report}");
+        Ok(())
+    };
+    tokio::try_join!(measure("queue"), measure("watch"), measure("ycsb-d"), measure("ycsb-e"), measure("ycsb-f"))?;
+    Ok(())
+}
