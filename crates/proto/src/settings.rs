@@ -42,7 +42,17 @@ pub const TRANSFER_MIB_PER_SECOND: Definition = Definition {
     default: Some(64),
     meaning: "rate at which each node copies data to new replicas",
 };
-/// The size above which a shard is split.
+/// More data shards than this for each node make a cluster slower: each has its own Raft messages, and gets smaller batches.
+pub const SHARDS_PER_NODE: usize = 8;
+
+/// Returns a warning for somebody who asks for more shards than [`SHARDS_PER_NODE`].
+pub fn too_many_shards(shards: u32, nodes: usize) -> Option<String> {
+    let (most, nodes) = (nodes.max(1) * SHARDS_PER_NODE, crate::counted(nodes.max(1), "node"));
+    (shards as usize > most)
+        .then(|| format!("{shards} shards are slower than {most} on {nodes}, and shards cannot be merged"))
+}
+
+/// The size above which a shard is split, while there are few. See [`StoredLayout::split_mib`].
 pub const SPLIT_MIB: Definition = Definition {
     name: "split_mib",
     range: 0..=1 << 20,
@@ -152,6 +162,13 @@ impl StoredLayout {
         self.staying_nodes().min(self.setting(&REPLICATION_FACTOR) as usize)
     }
 
+    /// Returns the size above which a shard splits, in MiB; 0 if none does. It grows by `split_mib` with every [`SHARDS_PER_NODE`] data
+    /// shards for each node, so that more data makes larger shards rather than many.
+    pub fn split_mib(&self) -> u64 {
+        let (data_shards, nodes) = (self.shards.len().saturating_sub(1), self.staying_nodes().max(1));
+        self.setting(&SPLIT_MIB) * (1 + data_shards.saturating_sub(1) / (nodes * SHARDS_PER_NODE)) as u64
+    }
+
     /// Returns a node's limits: those that are set for the cluster, and otherwise the node's `own`.
     pub fn limits(&self, own: Limits) -> Limits {
         let or = |setting: Definition, own| self.set_value(setting.name).map_or(own, |value| value as usize);
@@ -161,5 +178,21 @@ impl StoredLayout {
             library_bytes: or(LIBRARY_BYTES, own.library_bytes),
             ..own
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shards_grow_larger_once_each_node_has_eight() {
+        let split_mib = |data_shards: u32| {
+            let shards = (0..=data_shards).map(|shard_id| (shard_id, Default::default())).collect();
+            StoredLayout { shards, nodes: (1..=3).map(|id| (id, Default::default())).collect(), ..Default::default() }
+                .split_mib()
+        };
+        assert_eq!([1, 24, 25, 48, 49].map(split_mib), [2048, 2048, 4096, 4096, 6144]);
+        assert_eq!([24, 25].map(|shards| too_many_shards(shards, 3).is_some()), [false, true]);
     }
 }

@@ -84,6 +84,9 @@ impl Membership {
         }
         identity.store_cluster(&founding.cluster_id, founding.shard_count, Some(founding.clone()))?;
         tracing::info!(cluster = founding.cluster_id, nodes = founding.nodes.len(), "founding a cluster");
+        if let Some(warning) = cirrus_proto::settings::too_many_shards(founding.shard_count, founding.nodes.len()) {
+            tracing::warn!("{warning}");
+        }
         self.cluster.belong(&founding.cluster_id, founding.shard_count);
         // Do the rest in the background, since the caller may not wait long enough for this node's disk.
         self.complete(founding);

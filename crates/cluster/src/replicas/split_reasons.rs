@@ -11,7 +11,7 @@ use cirrus_engine::{ShardHead, Transaction, split};
 use cirrus_machine::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{StatePosition, StoredLayout};
-use cirrus_proto::settings::{SPLIT_BUSY_PERCENT, SPLIT_MIB};
+use cirrus_proto::settings::{SHARDS_PER_NODE, SPLIT_BUSY_PERCENT};
 use cirrus_proto::v1::SlotRange;
 use cirrus_replication::{Replication, Shard};
 use parking_lot::Mutex;
@@ -25,8 +25,6 @@ use crate::view::ClusterView;
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// A shard must be busy for this many ticks in a row.
 const BUSY_TICKS: u32 = 6;
-/// Load causes no more shards than this for each node. Beyond it, the processors are the limit, and all shards look busy.
-const BUSY_SHARDS_PER_NODE: usize = 8;
 
 type Halves = [SlotRange; 2];
 
@@ -82,8 +80,7 @@ impl SplitReasons {
     /// Returns why the shard with these slots should be split, if it should.
     pub(crate) fn of(&self, slots: SlotRange, layout: &StoredLayout) -> Option<String> {
         let measured = self.measured.lock();
-        let (key, mib, percent) =
-            ((slots.first, slots.last), layout.setting(&SPLIT_MIB), layout.setting(&SPLIT_BUSY_PERCENT));
+        let (key, mib, percent) = ((slots.first, slots.last), layout.split_mib(), layout.setting(&SPLIT_BUSY_PERCENT));
         if measured
             .sizes
             .get(&key)
@@ -91,7 +88,8 @@ impl SplitReasons {
         {
             return Some(format!("it is larger than {mib} MiB"));
         }
-        let has_room = layout.shards.len() <= layout.nodes.len() * BUSY_SHARDS_PER_NODE;
+        // With more shards, the processors are the limit, and all shards look busy.
+        let has_room = layout.shards.len() <= layout.nodes.len() * SHARDS_PER_NODE;
         (percent > 0 && has_room && measured.busy_ticks.get(&key) >= Some(&BUSY_TICKS))
             .then(|| format!("it is busy for more than {percent} % of the time"))
     }
@@ -120,7 +118,7 @@ impl SplitReasons {
                 continue;
             };
             let (stored_bytes, limit) =
-                (sizes.disk_bytes + sizes.memory_bytes, self.cluster.layout().setting(&SPLIT_MIB) << 20);
+                (sizes.disk_bytes + sizes.memory_bytes, self.cluster.layout().split_mib() << 20);
             if limit == 0 || stored_bytes <= limit {
                 continue;
             }

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use cirrus_client::v1::{Plan, SplitShardsRequest};
 use cirrus_proto::counted;
+use cirrus_proto::settings::too_many_shards;
 use serde_json::json;
 
 use super::plan;
@@ -30,6 +31,10 @@ pub(super) async fn run(global: &Global, args: SplitArgs) -> Outcome {
     let before = if cancel { client.admin().get_plan().await?.plan } else { None };
     let planned = client.admin().split_shards(request).await?.plan.unwrap_or_default();
     let goal = planned_count(&planned);
+    if !cancel && !planned.splits.is_empty() {
+        let nodes = client.admin().status().await?.nodes.iter().filter(|node| !node.state().is_leaving()).count();
+        too_many_shards(goal, nodes).into_iter().for_each(|warning| output::explain(format!("warning: {warning}")));
+    }
     if let Some(before) = before.filter(|_| global.output == Format::Table) {
         output::line(format!(
             "This drops {}.",

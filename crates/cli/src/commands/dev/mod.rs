@@ -45,6 +45,9 @@ pub(crate) async fn run(mut args: DevArgs, format: Format) -> Outcome {
     let credentials = prepare_security(&mut args)?;
     let plans = NodePlan::all(&args, processors());
     check_ports(&plans)?;
+    if let Some(warning) = args.shards.and_then(|shards| cirrus_proto::settings::too_many_shards(shards, plans.len())) {
+        output::explain(format!("warning: {warning}"));
+    }
     let mut signals = StopSignals::listen()?;
     let mut processes = Processes::default();
     let pids =
