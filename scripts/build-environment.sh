@@ -35,7 +35,7 @@ has_python_venv() {
 }
 
 # Installs the programs and libraries that a build needs. The argument "package" adds those for making packages, and "test" adds those for
-# the tests. "python" only installs those for the Python package, which does not contain RocksDB.
+# the tests. "python" only installs those for the Python package, which does not contain RocksDB. "cost" adds Valgrind.
 install_missing() {
     local packages=()
     has_cpp_compiler || packages+=(g++)
@@ -49,6 +49,9 @@ install_missing() {
     fi
     if [[ ${1:-} == test ]]; then
         command -v curl >/dev/null || packages+=(curl)
+    fi
+    if [[ ${1:-} == cost ]]; then
+        command -v valgrind >/dev/null || packages+=(valgrind)
     fi
     if ((${#packages[@]})); then
         command -v apt-get >/dev/null ||

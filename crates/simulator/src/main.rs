@@ -78,6 +78,9 @@ struct Arguments {
     /// Instead of random faults, cause this one in a healthy cluster, and check how long the cluster takes to get over it.
     #[arg(long, requires = "seed", conflicts_with_all = ["faults", "seconds"])]
     timing: Option<timing::Scenario>,
+    /// Instead of faults, repeat this request in a healthy cluster. `scripts/cost` counts what that takes.
+    #[arg(long, hide = true, requires = "child", conflicts_with = "timing")]
+    cost: Option<timing::cost::Request>,
     /// Also print the messages of the Raft library.
     #[arg(long)]
     raft: bool,
@@ -109,15 +112,18 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     randomness::seed(seed);
     time::begin();
-    let is_steady = arguments.timing.is_some();
+    let is_steady = arguments.timing.is_some() || arguments.cost.is_some();
     cirrus_machine::threads::simulate(if is_steady { time::of_steady_work } else { time::of_blocking_work });
     let prints = std::env::var_os(campaign::TRACE).is_some();
-    if !prints {
+    if !prints && arguments.cost.is_none() {
         campaign::limit_processor_time(arguments.seconds)?;
     }
     let observer = Observer::install(prints, arguments.raft)?;
     if let Some(scenario) = arguments.timing {
         return campaign::print_result(seed, &timing::run(scenario, seed, &observer), &observer);
+    }
+    if let Some(request) = arguments.cost {
+        return campaign::print_result(seed, &timing::cost::run(request, seed, &observer), &observer);
     }
     let only = arguments.faults.map(|faults| faults.into_iter().collect::<BTreeSet<usize>>());
     let last_wanted = only.as_ref().and_then(BTreeSet::last).copied();

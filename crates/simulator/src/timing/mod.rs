@@ -4,6 +4,7 @@
 //! take up to 20 ms, and computing takes no time.
 
 mod cluster;
+pub(crate) mod cost;
 mod networks;
 
 use std::time::Duration;
