@@ -28,7 +28,6 @@ pub(crate) enum Schemas {
 pub type SchemasByDbname = Arc<BTreeMap<String, Arc<Schema>>>;
 
 /// Lets a call yield if it meets a database whose upgrade is slow. The call's own time is short, but that of an upgrade is not.
-#[derive(Default)]
 pub(crate) struct CallUpgrades {
     /// How long an upgrade may hold up the shard.
     pub(crate) slice: Option<Duration>,
@@ -36,6 +35,39 @@ pub(crate) struct CallUpgrades {
     pub(crate) prepared: Option<(DatabaseId, Prepared)>,
     /// The first database whose upgrade has taken longer than the slice.
     pub(crate) slow: Option<DatabaseId>,
+}
+
+impl CallUpgrades {
+    /// Applies the database's prepared upgrade, if there is one. An upgrade in the next request then has the slice.
+    fn begin_request(
+        &mut self,
+        databases: &mut Databases,
+        id: &DatabaseId,
+        schema: &Schema,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<(), Failure> {
+        if let Some((_, prepared)) = self.prepared.take_if(|(of, _)| of == id) {
+            databases.begin_call(self.slice, Some(prepared));
+            databases.upgrade(transaction, id, schema)?;
+        }
+        databases.begin_call(self.slice, None);
+        Ok(())
+    }
+
+    fn end_request(&mut self, databases: &mut Databases, id: &DatabaseId) {
+        if databases.has_yielded() {
+            self.slow.get_or_insert_with(|| id.clone());
+        }
+        databases.begin_command(None, None);
+    }
+}
+
+/// Returns the databases, which are created at their first use.
+fn open(databases: &mut Option<Databases>, limits: SqlLimits) -> Result<&mut Databases, Failure> {
+    match databases {
+        Some(databases) => Ok(databases),
+        none => Ok(none.insert(Databases::new(limits)?)),
+    }
 }
 
 /// One shard's databases. On a replica that has never led the shard, no database is open.
@@ -110,10 +142,7 @@ impl SqlCommands {
     }
 
     pub(crate) fn databases(&mut self) -> Result<&mut Databases, Failure> {
-        match &mut self.databases {
-            Some(databases) => Ok(databases),
-            none => Ok(none.insert(Databases::new(self.limits)?)),
-        }
+        open(&mut self.databases, self.limits)
     }
 
     pub(crate) fn execute(
@@ -181,31 +210,23 @@ impl SqlCommands {
             killed: options.killed.unwrap_or(request.killed),
             ..request
         };
-        let upgrades = self.call_upgrades.as_mut().filter(|_| schema.is_some());
-        let upgrades = upgrades.map(|upgrades| (upgrades.slice, upgrades.prepared.take_if(|(of, _)| *of == id)));
-        let (databases, may_yield, mut upgraded) = (self.databases()?, upgrades.is_some(), Ok(false));
-        if let Some(((slice, prepared), schema)) = upgrades.zip(schema.as_deref()) {
-            if let Some((_, prepared)) = prepared {
-                databases.begin_call(slice, Some(prepared));
-                upgraded = databases.upgrade(transaction, &id, schema);
-            }
-            if upgraded.is_ok() {
-                databases.begin_call(slice, None);
-            }
-        }
-        let has_run = upgraded.is_ok();
-        let outcome = upgraded.and_then(|_| match options.read_only {
-            true => databases.query_within(transaction, request),
-            false => databases.execute(transaction, request).map(|executed| executed.results),
+        let databases = open(&mut self.databases, self.limits)?;
+        let mut call = self.call_upgrades.as_mut().zip(request.schema);
+        let begun = match &mut call {
+            Some((upgrades, schema)) => upgrades.begin_request(databases, &id, schema, transaction),
+            None => Ok(()),
+        };
+        let outcome = begun.and_then(|()| {
+            let outcome = match options.read_only {
+                true => databases.query_within(transaction, request),
+                false => databases.execute(transaction, request).map(|executed| executed.results),
+            };
+            // Only this counts: a prepared upgrade has taken none of the call's time.
+            self.spent = databases.spent();
+            outcome
         });
-        // A prepared upgrade has taken none of the call's time.
-        let (spent, is_slow) = (if has_run { databases.spent() } else { Spent::default() }, databases.has_yielded());
-        if may_yield {
-            databases.begin_command(None, None);
-        }
-        self.spent = spent;
-        if let Some(upgrades) = self.call_upgrades.as_mut().filter(|_| is_slow) {
-            upgrades.slow.get_or_insert_with(|| id.clone());
+        if let Some((upgrades, _)) = call {
+            upgrades.end_request(databases, &id);
         }
         match outcome {
             Ok(found) => Ok(results(found)),
