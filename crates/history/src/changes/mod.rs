@@ -34,10 +34,6 @@ use crate::backup::archiver::Archivers;
 
 /// Begins streams of changes.
 pub struct ChangeFeed {
-    keys: Keys,
-    cluster: Arc<ClusterView>,
-    reader: Arc<ReplicaReader>,
-    archivers: Arc<Archivers>,
     sources: Arc<Sources>,
 }
 
@@ -49,14 +45,7 @@ impl ChangeFeed {
         reader: &Arc<ReplicaReader>,
         archivers: &Arc<Archivers>,
     ) -> Arc<Self> {
-        let sources = Sources::new(keys.clone(), cluster, reader, archivers);
-        Arc::new(ChangeFeed {
-            keys,
-            cluster: cluster.clone(),
-            reader: reader.clone(),
-            archivers: archivers.clone(),
-            sources,
-        })
+        Arc::new(ChangeFeed { sources: Sources::new(keys, cluster, reader, archivers) })
     }
 
     /// Begins a stream of changes. Without `has_databases`, it has only the changes of keys. If the request is for one user, `holder_of`
@@ -72,13 +61,14 @@ impl ChangeFeed {
         holder_of: Option<&[u8]>,
         has_room: HasRoom,
     ) -> Result<Subscription, Failure> {
-        self.cluster.check_has_history()?;
+        let Sources { keys, cluster, reader, .. } = &*self.sources;
+        cluster.check_has_history()?;
         let holder = match holder_of {
-            Some(user) => self.keys.ring()?.and_then(|ring| ring.generation_of(user)),
+            Some(user) => keys.ring()?.and_then(|ring| ring.generation_of(user)),
             None => None,
         };
         let (filter, branch) =
-            (Filter::new(&request, has_databases, holder, self.cluster.sql_limits())?, self.sources.branch()?);
+            (Filter::new(&request, has_databases, holder, cluster.sql_limits())?, self.sources.branch()?);
         let slot = filter.slot();
         let is_wanted = move |slots: SlotRange| slot.is_none_or(|slot| slots.covers(slot));
         let beginning = match request.start {
@@ -91,7 +81,7 @@ impl ChangeFeed {
                 let begins_at_ms = if complete_from_ms > since_ms { complete_from_ms } else { 0 };
                 Beginning { cursors, since_ms, begins_at_ms, is_now: false }
             }
-            _ => Beginning { cursors: self.reader.log_ends(is_wanted).await?, is_now: true, ..Beginning::default() },
+            _ => Beginning { cursors: reader.log_ends(is_wanted).await?, is_now: true, ..Beginning::default() },
         };
         Ok(Subscription::new(
             &self.sources,
@@ -109,9 +99,10 @@ impl ChangeFeed {
         since_ms: u64,
         is_wanted: impl Fn(SlotRange) -> bool + Copy,
     ) -> Result<(Vec<LogCursor>, u64), Failure> {
-        let manifest = match self.cluster.backups().archive() {
+        let Sources { cluster, reader, archivers, .. } = &*self.sources;
+        let manifest = match cluster.backups().archive() {
             Some(target) => {
-                self.archivers.archiver(target).checked().await?.nearest_manifest(since_ms.saturating_sub(1)).await?
+                archivers.archiver(target).checked().await?.nearest_manifest(since_ms.saturating_sub(1)).await?
             }
             None => None,
         };
@@ -124,14 +115,14 @@ impl ChangeFeed {
                     .map(|end| LogCursor { clock_ms: end.clock_ms.max(manifest.at_ms), ..end });
                 (ends.filter(|end| end.slots.is_some_and(is_wanted)).collect(), manifest.at_ms < since_ms)
             }
-            None => (self.reader.log_ends(is_wanted).await?, false),
+            None => (reader.log_ends(is_wanted).await?, false),
         };
         if backup_is_early_enough {
             return Ok((cursors, since_ms));
         }
         for cursor in &mut cursors {
             let first =
-                self.reader.ask_replicas(cursor.shard_id, Kind::LogStart(Blank {})).await?.position.unwrap_or_default();
+                reader.ask_replicas(cursor.shard_id, Kind::LogStart(Blank {})).await?.position.unwrap_or_default();
             if first.index <= cursor.index {
                 *cursor = LogCursor { slots: cursor.slots, ..first };
             }

@@ -35,7 +35,7 @@ const SMALL_BATCH_BYTES: usize = 2048;
 /// How often a subscription without changes reports its position.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// The interval is this long for each subscription on the node, so that these reports together take about 1 % of a processor.
+/// The interval is this long for each subscription on the node, so that a node sends a few hundred of these reports a second.
 const PROGRESS_INTERVAL_EACH: Duration = Duration::from_millis(3);
 
 /// Tells whether the client's connection has room for a large message.
@@ -43,10 +43,10 @@ pub type HasRoom = Box<dyn Fn() -> bool + Send + Sync>;
 
 /// What all subscriptions of a node share.
 pub(super) struct Sources {
-    keys: Keys,
-    cluster: Arc<ClusterView>,
-    reader: Arc<ReplicaReader>,
-    archivers: Arc<Archivers>,
+    pub(super) keys: Keys,
+    pub(super) cluster: Arc<ClusterView>,
+    pub(super) reader: Arc<ReplicaReader>,
+    pub(super) archivers: Arc<Archivers>,
     feeds: Feeds,
     unsent: Arc<Unsent>,
     subscriptions: AtomicU32,
