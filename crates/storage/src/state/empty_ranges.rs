@@ -52,6 +52,13 @@ pub(super) fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
+/// Like [`successor`], but reuses the memory of `target`.
+pub(super) fn set_to_successor(target: &mut Vec<u8>, key: &[u8]) {
+    target.clear();
+    target.extend_from_slice(key);
+    target.push(0);
+}
+
 /// Whether `key` comes before the end of a range.
 pub(super) fn is_before(key: &[u8], end: Option<&[u8]>) -> bool {
     end.is_none_or(|end| key < end)

@@ -12,7 +12,7 @@ use rocksdb::{
     ReadOptions, ReadTier, WriteBatch, WriteOptions,
 };
 
-use super::empty_ranges::TOMBSTONES_MAX;
+use super::empty_ranges::{TOMBSTONES_MAX, set_to_successor};
 use super::recent::Buffer;
 use super::store::{InMemory, Store, StoreScan, StoreSnapshot, applied};
 use super::tables::{APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, NEWER, TABLES, table_name};
@@ -180,9 +180,7 @@ impl StoreSnapshot for Snapshot<'_> {
         // RocksDB tells of tombstones only by giving up among them. The scan then goes on after the last key that it has visited.
         let mut unseen = scan.start.to_vec();
         let cautious = visit_all(seek(scan.start, Some(TOMBSTONES_MAX)), &mut |key, value| {
-            unseen.clear();
-            unseen.extend_from_slice(key);
-            unseen.push(0);
+            set_to_successor(&mut unseen, key);
             visit(key, value)
         });
         let scanned = match cautious {

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use cirrus_proto::internal::v1::Table;
 use cirrus_proto::merge::{Visit, scan_merged};
 
-use super::empty_ranges::{TOMBSTONES_MAX, bounds};
+use super::empty_ranges::{TOMBSTONES_MAX, bounds, set_to_successor};
 use super::recent::{BufferedTable, Recent, SortedChanges};
 use super::store::{StoreScan, StoreSnapshot};
 use super::tables::table_name;
@@ -38,9 +38,7 @@ impl TableScan<'_> {
                 if tombstones.take() >= TOMBSTONES_MAX {
                     note_empty(&unseen, Some(key));
                 }
-                unseen.clear();
-                unseen.extend_from_slice(key);
-                unseen.push(0);
+                set_to_successor(&mut unseen, key);
                 flow = visit(key, value);
                 flow
             })?;
