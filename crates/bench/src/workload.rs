@@ -178,8 +178,11 @@ pub(crate) struct RequestSource {
     keys: KeySpace,
     values: ValuePool,
     random: StdRng,
-    /// This client's number, and the number of clients.
-    client: (u64, u64),
+    /// Draws a key's place in the order of popularity, from 1.
+    ranks: Zipf<f64>,
+    /// This client's number, below `clients`.
+    client: u64,
+    clients: u64,
     /// Number of keys that this client has inserted. Each client has keys of its own, after those of the key space.
     inserted: u64,
 }
@@ -192,8 +195,11 @@ impl RequestSource {
         values: ValuePool,
         (client, clients): (usize, usize),
     ) -> Self {
-        let (random, client) = (StdRng::seed_from_u64(client as u64 + 1), (client as u64, clients as u64));
-        RequestSource { operation, get_percent, keys, values, random, client, inserted: 0 }
+        let (client, clients) = (client as u64, clients as u64);
+        let random = StdRng::seed_from_u64(client + 1);
+        let ranks =
+            Zipf::new(keys.count as f64, ZIPF_EXPONENT).expect("a key space has a key, and the exponent is positive");
+        RequestSource { operation, get_percent, keys, values, random, ranks, client, clients, inserted: 0 }
     }
 
     /// Returns the next request. Its key is drawn uniformly from the key space, unless the operation is one of YCSB's.
@@ -229,9 +235,7 @@ impl RequestSource {
 
     /// Returns a key's place in the order of popularity, from 0.
     fn rank(&mut self) -> u64 {
-        let ranks = Zipf::new(self.keys.count as f64, ZIPF_EXPONENT)
-            .expect("a key space has a key, and the exponent is positive");
-        (self.random.sample(ranks) as u64).clamp(1, self.keys.count) - 1
+        (self.random.sample(self.ranks) as u64).clamp(1, self.keys.count) - 1
     }
 
     fn popular(&mut self) -> u64 {
@@ -240,7 +244,7 @@ impl RequestSource {
     }
 
     fn inserted_index(&self, nth: u64) -> u64 {
-        self.keys.count + nth * self.client.1 + self.client.0
+        self.keys.count + nth * self.clients + self.client
     }
 
     fn new_index(&mut self) -> u64 {
