@@ -29,10 +29,12 @@ pub(super) async fn run(global: &Global, args: SplitArgs) -> Outcome {
             planned.splits.iter().find(|split| split.shard_id == shard_id).map_or(0, |split| split.new_shard_id);
     }
     let before = if cancel { client.admin().get_plan().await?.plan } else { None };
+    // Ask first, so that the command does not fail after its splits were planned.
+    let nodes = if cancel { Vec::new() } else { client.admin().status().await?.nodes };
     let planned = client.admin().split_shards(request).await?.plan.unwrap_or_default();
     let goal = planned_count(&planned);
     if !cancel && !planned.splits.is_empty() {
-        let nodes = client.admin().status().await?.nodes.iter().filter(|node| !node.state().is_leaving()).count();
+        let nodes = nodes.iter().filter(|node| !node.state().is_leaving()).count();
         too_many_shards(goal, nodes).into_iter().for_each(|warning| output::explain(format!("warning: {warning}")));
     }
     if let Some(before) = before.filter(|_| global.output == Format::Table) {
