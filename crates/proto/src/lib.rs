@@ -14,7 +14,7 @@
 mod caller;
 pub mod change_json;
 pub mod cipher;
-mod codec;
+pub mod codec;
 mod counted;
 pub mod failure;
 pub mod feature_level;

@@ -34,13 +34,13 @@ pub fn expect_operations(most: usize) {
 }
 
 /// A message that an rpc takes or returns.
-pub(crate) trait Shaped {
+pub trait Shaped {
     /// The message's repeated fields. `None` for answers, and for requests without repeated fields.
     const REQUEST: Option<&'static Shape>;
 }
 
 /// A message's repeated fields, and its fields that contain repeated fields.
-pub(crate) struct Shape {
+pub struct Shape {
     fields: &'static [Field],
 }
 

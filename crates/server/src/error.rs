@@ -4,7 +4,7 @@ use cirrus_proto::Failure;
 
 use crate::config::ConfigError;
 
-/// The reason why a node did not start, or why it stopped without being asked to.
+/// The reason why a node did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// The configuration is unusable.
@@ -33,9 +33,6 @@ pub enum ServeError {
     /// The node's storage could not be opened, or belongs to another node.
     #[error(transparent)]
     Start(#[from] Failure),
-    /// A listener failed.
-    #[error("the gRPC server failed: {0}")]
-    Grpc(#[from] tonic::transport::Error),
     /// The descriptors for reflection are broken.
     #[error("reflection: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),

@@ -33,7 +33,7 @@ const HTTP_REQUESTS_MAX: usize = HTTP_CONNECTIONS_MAX - 64;
 /// Runs a node until `shutdown` completes. After that, hands over the node's leadership, finishes its requests, and stops it.
 ///
 /// # Errors
-/// Fails if the node cannot start, or if its gRPC server fails. Only the probes report other problems.
+/// Fails if the node cannot start. Only the probes report other problems.
 pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Result<(), ServeError> {
     validation::validate(&config)?;
     let traces = Traces::start(&config)?;
@@ -99,7 +99,7 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Re
     );
     supervisor::started();
 
-    running.serve(accepted, || (), shutdown).await?;
+    running.serve(accepted, || (), shutdown).await;
     if let Err(failure) = audit.flush(false).await {
         tracing::error!(%failure, "the last audit events are lost");
     }

@@ -48,17 +48,10 @@ impl SimulatedNode {
     }
 
     /// Serves connections from clients and other nodes until `shutdown` completes. Then stops in the same steps as a real node.
-    ///
-    /// # Errors
-    /// If the gRPC server fails.
-    pub async fn serve(
-        self,
-        accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>,
-        shutdown: impl Future<Output = ()>,
-    ) -> Result<(), ServeError> {
+    pub async fn serve(self, accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>, shutdown: impl Future<Output = ()>) {
         let (clients, connections) = mpsc::unbounded_channel();
         let accepting = tokio::spawn(accept(self.node, accepted, clients));
-        self.running.serve(UnboundedReceiverStream::new(connections), move || accepting.abort(), shutdown).await
+        self.running.serve(UnboundedReceiverStream::new(connections), move || accepting.abort(), shutdown).await;
     }
 }
 

@@ -287,7 +287,8 @@ impl NodeHost {
                     check_votes(&server.node, &durable_terms);
                     *started.lock() = Started::Runs(server.node.clone());
                     tokio::task::spawn_local(stall_catalog(server.node.clone(), stall));
-                    server.serve(accepted, shutdown.notified()).await
+                    server.serve(accepted, shutdown.notified()).await;
+                    Ok(())
                 }
                 Err(error) => Err(error),
             };

@@ -25,6 +25,9 @@ pub trait Operation: Send + Sized {
     /// The answer: a message, or [`Messages`](crate::Messages).
     type Response: Send;
 
+    /// The name in metrics and in the audit log, such as "KeyValue/Get". For `cirrus.v1`, these are the service and the method.
+    const NAME: &'static str;
+
     #[doc(hidden)]
     const IS_COUNTED_AT_END: bool = false;
 
@@ -56,6 +59,7 @@ macro_rules! operations {
 
         $(impl super::Operation for $request {
             operations!(@items $shape $response);
+            const NAME: &'static str = $name;
 
             #[inline]
             fn method() -> &'static super::Method {

@@ -107,9 +107,10 @@ pub struct SphivedbCall(pub Call);
 
 impl Operation for SphivedbCall {
     type Response = Answer;
+    const NAME: &'static str = "sphivedb";
 
     fn method() -> &'static Method {
-        static METHOD: Method = Method { metrics: MethodMetrics::new("sphivedb"), need: Need::Data };
+        static METHOD: Method = Method { metrics: MethodMetrics::new(SphivedbCall::NAME), need: Need::Data };
         &METHOD
     }
 

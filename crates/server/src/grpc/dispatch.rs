@@ -1,47 +1,48 @@
-//! Authenticates each request by its headers, and passes it to its service.
+//! Authenticates each request by its headers, and passes it to its method.
 
-use std::convert::Infallible;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 
-use cirrus_frontend::{Admission, Authenticated, Frontend, Origin, Peer, Share};
-use cirrus_proto::v1::key_value_server::{KeyValueServer, SERVICE_NAME as KEY_VALUE_SERVICE};
-use cirrus_proto::{CLUSTER_METADATA, Failure, v1};
-use futures::future::{BoxFuture, Either};
+use cirrus_frontend::trace::TraceParent;
+use cirrus_frontend::{Admission, Authenticated, Frontend, Peer, RequestHead, Share};
+use cirrus_proto::{CLUSTER_METADATA, FORWARDED_METADATA, Failure};
+use futures::FutureExt as _;
+use hashbrown::HashMap;
+use http::{HeaderMap, HeaderName};
 use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
 use tonic::Status;
 use tonic::body::Body;
+use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
-use tower_service::Service;
+use tower_service::Service as _;
 
-use super::services::Services;
-use super::whole_messages::{Expected, WholeMessages};
-use crate::config::validation::MESSAGE_BYTES_MAX;
-use crate::listener::{CountedBody, HeaderCredentials, RequestInfo};
+use super::answer::{Answer, AnswerBody};
+use super::methods::{self, Call, Method, Pending};
+use super::timeout;
+use super::whole_messages::{Expected, RequestBody};
+use crate::listener::{HeaderCredentials, RequestInfo};
 use crate::peers::Transit;
 
 /// Maximum number of health watches and reflection streams. Strangers may open them.
 const OPEN_STREAMS_MAX: usize = 1024;
 
-/// Strangers may send a request to `Enroll`.
-const SECURITY_MESSAGE_BYTES_MAX: usize = 256 * 1024;
+const CLUSTER: HeaderName = HeaderName::from_static(CLUSTER_METADATA);
+const FORWARDED: HeaderName = HeaderName::from_static(FORWARDED_METADATA);
+const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
-/// All gRPC services. Nearly all requests are for `KeyValue`. They bypass the router, which would box and copy them.
-#[derive(Clone)]
+/// All gRPC services.
 pub(crate) struct Dispatcher {
     frontend: Arc<Frontend>,
-    open_streams: Arc<Admission>,
+    open_streams: Admission,
     transit: Arc<Transit>,
-    key_value: KeyValueServer<Services>,
+    methods: HashMap<String, Method>,
+    /// The services outside `cirrus.v1`.
     others: Routes,
 }
 
-type Request = http::Request<Body>;
-type Answer = Result<http::Response<Body>, Infallible>;
-type Pending = Either<BoxFuture<'static, Answer>, <Routes as Service<Request>>::Future>;
+type Request = http::Request<Incoming>;
 
 /// Who has sent a request.
 // There is one for each request, and boxing the client would cost an allocation.
@@ -53,51 +54,8 @@ enum Sender {
     Unverified,
 }
 
-/// The future of an answer. It wraps the answer's body, so that the waiting bytes are counted.
-pub(crate) struct ResponseFuture {
-    answer: Pending,
-    origin: Option<Origin>,
-}
-
-impl Future for ResponseFuture {
-    type Output = Result<http::Response<CountedBody<Body>>, Infallible>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let response = ready!(Pin::new(&mut self.answer).poll(context))?;
-        Poll::Ready(Ok(response.map(|body| CountedBody::new(body, self.origin.take()))))
-    }
-}
-
-impl Service<Request> for Dispatcher {
-    type Response = http::Response<CountedBody<Body>>;
-    type Error = Infallible;
-    type Future = ResponseFuture;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        // Always ready, since the frontend limits the number of requests.
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, mut request: Request) -> Self::Future {
-        let origin = request.extensions_mut().get_mut::<RequestInfo>().and_then(|info| {
-            info.number = info.connection.as_ref()?.number_request();
-            info.origin()
-        });
-        let answer =
-            self.begin(request).unwrap_or_else(|failure| Either::Left(Box::pin(async move { refusal(failure) })));
-        ResponseFuture { answer, origin }
-    }
-}
-
-fn refusal(failure: Failure) -> Answer {
-    Ok(Status::from(failure).into_http())
-}
-
-fn credentials<B>(request: &http::Request<B>) -> HeaderCredentials<'_> {
-    HeaderCredentials(
-        request.headers(),
-        request.extensions().get::<RequestInfo>().and_then(|info| info.connection.as_deref()),
-    )
+fn credentials<'r>(headers: &'r HeaderMap, info: &'r RequestInfo) -> HeaderCredentials<'r> {
+    HeaderCredentials(headers, info.connection.as_deref())
 }
 
 impl Dispatcher {
@@ -108,57 +66,49 @@ impl Dispatcher {
         transit: Arc<Transit>,
         health: HealthReporter,
     ) -> Result<Dispatcher, tonic_reflection::server::Error> {
-        let services = || Services(frontend.clone());
         let others = peers
-            .add_service(
-                v1::procedures_server::ProceduresServer::new(services()).max_decoding_message_size(MESSAGE_BYTES_MAX),
-            )
-            .add_service(v1::sql_server::SqlServer::new(services()).max_decoding_message_size(MESSAGE_BYTES_MAX))
-            .add_service(v1::cluster_server::ClusterServer::new(services()))
-            .add_service(v1::changes_server::ChangesServer::new(services()))
-            .add_service(
-                v1::history_server::HistoryServer::new(services()).max_decoding_message_size(MESSAGE_BYTES_MAX),
-            )
-            .add_service(v1::backups_server::BackupsServer::new(services()))
-            .add_service(v1::access_server::AccessServer::new(services()))
-            .add_service(
-                v1::security_server::SecurityServer::new(services())
-                    .max_decoding_message_size(SECURITY_MESSAGE_BYTES_MAX),
-            )
             .add_service(HealthServer::new(HealthService::from_health_reporter(health)))
             .add_service(reflection().build_v1()?)
             // Most released clients of the reflection service still use v1alpha.
             .add_service(reflection().build_v1alpha()?);
         Ok(Dispatcher {
             frontend: frontend.clone(),
-            open_streams: Arc::new(Admission::new("health watches and reflection streams", OPEN_STREAMS_MAX)),
+            open_streams: Admission::new("health watches and reflection streams", OPEN_STREAMS_MAX),
             transit,
-            key_value: KeyValueServer::new(services()).max_decoding_message_size(MESSAGE_BYTES_MAX),
+            methods: methods::all(),
             others: others.prepare(),
         })
     }
 
-    fn begin(&mut self, request: Request) -> Result<Pending, Failure> {
+    /// Answers a request.
+    pub(super) fn answer(
+        self: &Arc<Self>,
+        info: RequestInfo,
+        request: Request,
+    ) -> impl Future<Output = Answer> + use<> {
+        let answer = self.begin(info, request).unwrap_or_else(|refusal| Box::pin(std::future::ready(Err(refusal))));
+        answer.map(|answer| answer.unwrap_or_else(Status::into_http))
+    }
+
+    fn begin(self: &Arc<Self>, info: RequestInfo, request: Request) -> Result<Pending, Status> {
+        let (shown, path) = (credentials(request.headers(), &info), request.uri().path());
         // This comes before authentication, whose refusal would not tell a node that has reached the wrong one to drop its connection.
         if let Some(to) = self.transit.next_node(request.headers())? {
-            self.peer(&credentials(&request), Peer::Member, request.uri().path())?;
-            let transit = self.transit.clone();
-            return Ok(Either::Left(Box::pin(async move { transit.pass_on(&to, request).await.or_else(refusal) })));
+            self.peer(&shown, Peer::Member, path)?;
+            let (transit, request) = (self.transit.clone(), request.map(Body::new));
+            return Ok(Box::pin(async move { Ok(transit.pass_on(&to, request).await?.map(AnswerBody::Stream)) }));
         }
-        match self.sender(&credentials(&request), request.uri().path())? {
-            Sender::Client(client) => self.dispatch(Some(client), request),
-            Sender::Peer => self.dispatch(None, request),
+        match self.sender(&shown, path)? {
+            Sender::Client(client) => self.dispatch(Some(client), info, request),
+            Sender::Peer => self.dispatch(None, info, request),
             Sender::Unverified => {
-                let (mut dispatcher, (parts, body)) = (self.clone(), request.into_parts());
-                Ok(Either::Left(Box::pin(async move {
-                    let head = http::Request::from_parts(parts, ());
-                    let client = dispatcher.frontend.authenticate(&credentials(&head), head.uri().path()).await;
-                    let client = client.inspect(|client| claim_connection(&credentials(&head), client));
-                    match client.and_then(|client| dispatcher.dispatch(Some(client), head.map(|()| body))) {
-                        Ok(answer) => answer.await,
-                        Err(failure) => refusal(failure),
-                    }
-                })))
+                let (dispatcher, (head, body)) = (self.clone(), request.into_parts());
+                Ok(Box::pin(async move {
+                    let shown = credentials(&head.headers, &info);
+                    let client = dispatcher.frontend.authenticate(&shown, head.uri.path()).await?;
+                    claim_connection(&shown, &client);
+                    dispatcher.dispatch(Some(client), info, Request::from_parts(head, body))?.await
+                }))
             }
         }
     }
@@ -186,33 +136,58 @@ impl Dispatcher {
         Ok(Sender::Peer)
     }
 
-    /// Passes an authenticated request to its service. Without a client, it comes from another node.
-    fn dispatch(&mut self, client: Option<Authenticated>, mut request: Request) -> Result<Pending, Failure> {
-        if let Some(meant) = request.headers().get(CLUSTER_METADATA) {
+    /// Passes an authenticated request to its method. Without a client, it comes from another node.
+    fn dispatch(&self, client: Option<Authenticated>, info: RequestInfo, request: Request) -> Result<Pending, Status> {
+        if let Some(meant) = request.headers().get(CLUSTER) {
             self.frontend.check_cluster(meant.as_bytes())?;
         }
-        let (path, share) = (request.uri().path(), client.as_ref().map_or(Share::NONE, Authenticated::share));
-        let expected = match path.rsplit('/').next() {
-            _ if client.is_none() => Expected::FromPeer,
-            Some("Pipeline" | "Import" | "ServerReflectionInfo") => Expected::Stream,
-            _ => Expected::One,
+        let (method, client) = match (self.methods.get(request.uri().path()), client) {
+            (Some(method), Some(client)) => (method, client),
+            (_, client) => return self.dispatch_other(client.as_ref().map(Authenticated::share), info, request),
         };
-        let is_key_value = path.split('/').nth(1) == Some(KEY_VALUE_SERVICE);
-        let is_open_stream = path.starts_with("/grpc.") && !path.ends_with("/Check");
-        if let Some(info) = request.extensions_mut().get_mut::<RequestInfo>() {
-            info.client = client;
-        }
-        let request = request.map(|body| WholeMessages::new(body, self.frontend.bodies().clone(), share, expected));
-        if is_key_value {
-            return Ok(Either::Left(self.key_value.call(request)));
-        }
-        let permit = is_open_stream.then(|| self.open_streams.admit(Share::NONE)).transpose()?;
-        let answer = self.others.call(request.map(Body::new));
-        let Some(permit) = permit else { return Ok(Either::Right(answer)) };
-        // The answer's body keeps the permit until the stream ends.
-        let keep_permit = move |frame| (frame, &permit).0;
-        Ok(Either::Left(Box::pin(async move { Ok(answer.await?.map(|body| Body::new(body.map_frame(keep_permit)))) })))
+        let (headers, share) = (request.headers(), client.share());
+        check_encoding(headers)?;
+        let head = RequestHead {
+            client,
+            timeout: timeout::of(headers)?,
+            is_forwarded: headers.contains_key(FORWARDED),
+            origin: info.origin(),
+            trace: TraceParent::read(|name| headers.get(name)?.to_str().ok()),
+        };
+        let body = RequestBody::new(request.into_body(), self.frontend.bodies().clone(), share, method.expected);
+        let (frontend, message_bytes_max) = (self.frontend.clone(), method.message_bytes_max);
+        Ok((method.serve)(Call { frontend, head, body, message_bytes_max }))
     }
+
+    /// Passes a request to tonic's router, which also refuses unknown methods. Without a share, it comes from another node.
+    fn dispatch_other(&self, share: Option<Share>, info: RequestInfo, mut request: Request) -> Result<Pending, Status> {
+        let path = request.uri().path();
+        let expected = match share {
+            None => Expected::FromPeer,
+            Some(_) if path.ends_with("/ServerReflectionInfo") => Expected::Stream,
+            Some(_) => Expected::One,
+        };
+        let is_open_stream = path.starts_with("/grpc.") && !path.ends_with("/Check");
+        let permit = is_open_stream.then(|| self.open_streams.admit(Share::NONE)).transpose()?;
+        request.extensions_mut().insert(info);
+        let (bodies, share) = (self.frontend.bodies().clone(), share.unwrap_or(Share::NONE));
+        let answer = self.others.clone().call(request.map(|body| RequestBody::new(body, bodies, share, expected)));
+        Ok(Box::pin(answer.map(|Ok(answer)| {
+            Ok(answer.map(|body| match permit {
+                None => AnswerBody::Stream(body),
+                // The answer's body keeps the permit until the stream ends.
+                Some(permit) => AnswerBody::Stream(Body::new(body.map_frame(move |frame| (frame, &permit).0))),
+            }))
+        })))
+    }
+}
+
+/// Refuses compressed requests, as "gRPC Compression" demands of a server that does not know the algorithm.
+fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
+    let Some(encoding) = headers.get(ENCODING).filter(|encoding| *encoding != "identity") else { return Ok(()) };
+    let mut status = Status::unimplemented(format!("grpc-encoding: {encoding:?} is not supported, only \"identity\""));
+    status.metadata_mut().insert("grpc-accept-encoding", MetadataValue::from_static("identity"));
+    Err(status)
 }
 
 /// Counts the connection for its client. Another node's connection carries many clients' requests, and belongs to none of them.

@@ -5,14 +5,14 @@
 use std::time::Duration;
 
 use cirrus_proto::Failure;
-use tonic::metadata::MetadataMap;
+use http::{HeaderMap, HeaderName};
 
 /// The header that carries a request's timeout.
 const HEADER: &str = "grpc-timeout";
 
 /// Returns the timeout that the client has set, if there is one.
-pub(crate) fn of(metadata: &MetadataMap) -> Result<Option<Duration>, Failure> {
-    let Some(value) = metadata.get(HEADER) else { return Ok(None) };
+pub(crate) fn of(headers: &HeaderMap) -> Result<Option<Duration>, Failure> {
+    let Some(value) = headers.get(const { HeaderName::from_static(HEADER) }) else { return Ok(None) };
     let malformed =
         || Failure::invalid_field(HEADER, format!("{value:?} is not 1 to 8 digits and one of H, M, S, m, u, n"));
     value.to_str().ok().and_then(parse_timeout).map(Some).ok_or_else(malformed)
@@ -44,9 +44,7 @@ mod tests {
     use super::*;
 
     fn timeout(header: &str) -> Result<Option<Duration>, Failure> {
-        let mut metadata = MetadataMap::new();
-        metadata.insert(HEADER, header.parse().unwrap());
-        of(&metadata)
+        of(&HeaderMap::from_iter([(HeaderName::from_static(HEADER), header.parse().unwrap())]))
     }
 
     #[test]

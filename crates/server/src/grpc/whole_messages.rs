@@ -1,6 +1,6 @@
 //! Passes on large request messages only once they are complete, and ends a request whose body takes too long.
 //!
-//! A gRPC message begins with its length, and tonic allocates memory for the whole message as soon as it has read this length. A client
+//! A gRPC message begins with its length, and decoders allocate memory for the whole message as soon as they know this length. A client
 //! that announces a thousand large messages and sends none would cost gigabytes. With this module, memory is only used for data that has
 //! arrived.
 
@@ -12,13 +12,12 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf as _, Bytes};
 use cirrus_frontend::{ArrivingBody, Bodies, SMALL_BODY_BYTES, Share};
 use cirrus_proto::Failure;
+use cirrus_proto::codec::framing::{PREFIX_BYTES, length};
 use http_body::{Body, Frame, SizeHint};
+use hyper::body::Incoming;
 use tonic::Status;
 
 use crate::config::validation::MESSAGE_BYTES_MAX;
-
-/// Length of a message's prefix, which states whether the message is compressed, and how long it is.
-const PREFIX_BYTES: usize = 5;
 
 /// What a body consists of.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,8 +31,8 @@ pub(super) enum Expected {
 }
 
 /// The body of a gRPC request.
-pub(super) struct WholeMessages<B> {
-    body: B,
+pub(super) struct RequestBody {
+    body: Incoming,
     bodies: Arc<Bodies>,
     share: Share,
     expected: Expected,
@@ -47,7 +46,7 @@ pub(super) struct WholeMessages<B> {
 /// Finds the messages in a body's bytes.
 #[derive(Default)]
 struct Splitter {
-    /// Longer messages are not held back, since tonic refuses them by their prefix.
+    /// Longer messages are not held back, since decoders refuse them by their prefix.
     bytes_max: usize,
     begun: usize,
     prefix: Vec<u8>,
@@ -60,11 +59,11 @@ struct Splitter {
     whole: VecDeque<Bytes>,
 }
 
-impl<B> WholeMessages<B> {
-    pub(super) fn new(body: B, bodies: Arc<Bodies>, share: Share, expected: Expected) -> Self {
+impl RequestBody {
+    pub(super) fn new(body: Incoming, bodies: Arc<Bodies>, share: Share, expected: Expected) -> Self {
         let bytes_max = if expected == Expected::FromPeer { usize::MAX } else { MESSAGE_BYTES_MAX };
         let messages = Splitter { bytes_max, ..Splitter::default() };
-        WholeMessages { body, bodies, share, expected, arriving: None, uncounted: 0, messages }
+        RequestBody { body, bodies, share, expected, arriving: None, uncounted: 0, messages }
     }
 
     fn take(&mut self, part: Bytes) -> Result<(), Failure> {
@@ -155,13 +154,7 @@ impl Splitter {
     }
 }
 
-/// Returns the length from a message's prefix, if the prefix has arrived completely.
-fn length(message: &[u8]) -> Option<usize> {
-    let length = message.get(1..PREFIX_BYTES)?.try_into().ok()?;
-    usize::try_from(u32::from_be_bytes(length)).ok()
-}
-
-impl<B: Body<Data = Bytes, Error = Status> + Unpin> Body for WholeMessages<B> {
+impl Body for RequestBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -188,7 +181,7 @@ impl<B: Body<Data = Bytes, Error = Status> + Unpin> Body for WholeMessages<B> {
                     }
                     Err(frame) => return Poll::Ready(Some(Ok(frame))),
                 },
-                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
+                Some(Err(error)) => return Poll::Ready(Some(Err(Status::from_error(error.into())))),
                 // If the body ends within a message, pass on the parts that have arrived. The code that reads them reports that the rest is
                 // missing.
                 None if self.messages.held.is_empty() => return Poll::Ready(None),

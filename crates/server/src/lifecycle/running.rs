@@ -60,8 +60,7 @@ impl Running {
         connections: impl Stream<Item = io::Result<C>>,
         on_close: impl FnOnce(),
         shutdown: impl Future<Output = ()>,
-    ) -> Result<(), ServeError>
-    where
+    ) where
         C: AsyncRead + AsyncWrite + Connected<ConnectInfo = RequestInfo> + Unpin + Send + 'static,
     {
         let mut closing = self.stop.listeners.subscribe();
@@ -70,17 +69,12 @@ impl Running {
             let _ = closing.wait_for(|closing| *closing).await;
             on_close();
         };
-        let serving = grpc::server(self.streams_per_connection).serve_with_incoming_shutdown(
-            self.dispatcher,
-            connections,
-            closes,
-        );
+        let serving = grpc::serve(self.dispatcher, self.streams_per_connection, connections, closes);
         tokio::pin!(serving);
         tokio::select! {
-            result = &mut serving => result?,
-            () = shutdown => self.stop.run(&self.node, &self.frontend, serving).await?,
+            () = &mut serving => {}
+            () = shutdown => self.stop.run(&self.node, &self.frontend, serving).await,
         }
-        Ok(())
     }
 }
 

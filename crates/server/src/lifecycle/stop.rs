@@ -53,35 +53,29 @@ impl Stop {
     }
 
     /// Stops the node. `serving` is the gRPC server, which ends with its last connection.
-    pub(crate) async fn run<E>(
+    pub(crate) async fn run(
         &self,
         node: &ClusterNode,
         frontend: &Frontend,
-        mut serving: Pin<&mut impl Future<Output = Result<(), E>>>,
-    ) -> Result<(), E> {
+        mut serving: Pin<&mut impl Future<Output = ()>>,
+    ) {
         tracing::info!("stopping: handing leadership over");
         let began = Instant::now();
         readiness::advance(&self.state, State::Stopping);
         tokio::select! {
             () = node.hand_over(HAND_OVER_BOUND) => {}
-            // The server has not been asked to stop yet, so it only ends if it fails.
-            result = &mut serving => result?,
+            // The server has not been asked to stop yet, so it only ends if its listener has.
+            () = &mut serving => return,
         }
         let handed_over = Instant::now();
         self.streams.send_replace(true);
         self.listeners.send_replace(true);
         let answered = answer_all(frontend, serving);
         tokio::pin!(answered);
-        match timeout(LEADERLESS_BOUND, &mut answered).await {
-            Ok(result) => result?,
-            Err(_) => {
-                node.turn_away_leaderless().await;
-                match timeout(DRAIN_BOUND, answered).await {
-                    Ok(result) => result?,
-                    Err(_) => {
-                        tracing::warn!(left = frontend.under_way(), "requests were cut off");
-                    }
-                }
+        if timeout(LEADERLESS_BOUND, &mut answered).await.is_err() {
+            node.turn_away_leaderless().await;
+            if timeout(DRAIN_BOUND, answered).await.is_err() {
+                tracing::warn!(left = frontend.under_way(), "requests were cut off");
             }
         }
         let drained = Instant::now();
@@ -99,26 +93,18 @@ impl Stop {
             flush_ms = drained.elapsed().as_millis(),
             "the groups have stopped"
         );
-        Ok(())
     }
 }
 
 /// Waits until every request is answered. After that, the connections have [`CLOSE_BOUND`] to close.
-async fn answer_all<E>(
-    frontend: &Frontend,
-    mut serving: Pin<&mut impl Future<Output = Result<(), E>>>,
-) -> Result<(), E> {
+async fn answer_all(frontend: &Frontend, mut serving: Pin<&mut impl Future<Output = ()>>) {
     let answered = none_under_way(frontend);
     tokio::pin!(answered);
     tokio::select! {
-        result = &mut serving => {
-            result?;
-            answered.await;
-            return Ok(());
-        }
-        () = &mut answered => {}
+        () = &mut serving => answered.await,
+        // Connections that are still open then end with the process.
+        () = &mut answered => timeout(CLOSE_BOUND, serving).await.unwrap_or(()),
     }
-    timeout(CLOSE_BOUND, serving).await.unwrap_or(Ok(()))
 }
 
 async fn none_under_way(frontend: &Frontend) {

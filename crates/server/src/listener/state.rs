@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use cirrus_frontend::{Answers, Authenticated, ConnectionAnswers, Origin, Permit, Share};
+use cirrus_frontend::{Answers, ConnectionAnswers, Origin, Permit, Share};
 use cirrus_tls::{Certificate, Certified};
 use parking_lot::Mutex;
 
@@ -41,16 +41,21 @@ pub(crate) struct ConnectionState {
     pub(crate) permit: Mutex<Option<Permit>>,
 }
 
-/// What the gRPC server attaches to each request. The dispatcher fills in the number and the client, which takes no allocation.
+/// A gRPC request's connection, and its number there.
 #[derive(Clone, Default)]
 pub(crate) struct RequestInfo {
     /// `None` in a simulation.
     pub(crate) connection: Option<Arc<ConnectionState>>,
     pub(crate) number: u64,
-    pub(crate) client: Option<Authenticated>,
 }
 
 impl RequestInfo {
+    /// Returns the information for the connection's next request.
+    pub(crate) fn next(&self) -> RequestInfo {
+        let number = self.connection.as_ref().map_or(0, |connection| connection.number_request());
+        RequestInfo { connection: self.connection.clone(), number }
+    }
+
     pub(crate) fn origin(&self) -> Option<Origin> {
         self.connection.as_ref().map(|connection| connection.origin(self.number))
     }

@@ -45,7 +45,7 @@ impl NodeService {
         started: tokio::time::Instant,
     ) -> Result<ExecuteResponse, Failure> {
         let (metadata, extensions, ExecuteRequest { shard_id, kind }) = request.into_parts();
-        let deadline = self.deadlines.deadline(started, timeout::of(&metadata)?);
+        let deadline = self.deadlines.deadline(started, timeout::of(metadata.as_ref())?);
         let node = &self.node;
         let (kind, applied_index) = match kind {
             Some(execute_request::Kind::Command(command)) => {

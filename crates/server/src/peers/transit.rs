@@ -7,7 +7,7 @@ use cirrus_cluster::ClusterView;
 use cirrus_frontend::{Admission, Share};
 use cirrus_proto::{CLUSTER_METADATA, Failure, PASS_TO_METADATA, RECEIVER_METADATA, Reason};
 use cirrus_replication::{NodeChannels, Replication, Windows};
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body_util::BodyExt as _;
 use tonic::Status;
 use tonic::body::Body;
@@ -37,7 +37,7 @@ impl Transit {
 
     /// Checks that a call from another node is meant for this one, and returns the node to which it should be passed on, if any.
     pub(crate) fn next_node(&self, headers: &HeaderMap) -> Result<Option<HeaderValue>, Failure> {
-        let Some(receiver) = headers.get(RECEIVER_METADATA) else { return Ok(None) };
+        let Some(receiver) = headers.get(const { HeaderName::from_static(RECEIVER_METADATA) }) else { return Ok(None) };
         self.cluster.check_receiver(receiver.as_bytes(), headers.get(CLUSTER_METADATA).map(HeaderValue::as_bytes))?;
         Ok(headers.get(PASS_TO_METADATA).cloned())
     }

@@ -21,7 +21,7 @@ use crate::host::{DATA_DIR, KEY_RING};
 use crate::network::CLIENTS;
 use crate::progress::PATIENCE;
 use crate::randomness::Dice;
-use crate::{observer, time};
+use crate::time;
 
 thread_local! {
     /// The number of the last spare's host. It is above those of all nodes.
@@ -63,11 +63,7 @@ impl Spare {
         let (server, accepted) =
             (SimulatedNode::start(&config, machine, adjust).await?, site.network.listen(&address, host));
         let (node, (running, dropped)) = (server.node.clone(), oneshot::channel());
-        tokio::task::spawn_local(async move {
-            if let Err(error) = server.serve(accepted, async { drop(dropped.await) }).await {
-                observer::fail(format!("a spare node has failed: {error}"));
-            }
-        });
+        tokio::task::spawn_local(server.serve(accepted, async { drop(dropped.await) }));
         let config = ClientConfig { connector: site.network.connector(CLIENTS), clock, ..ClientConfig::new([address]) };
         let client = within(PATIENCE, "a new cluster with the saved key ring is ready", async || {
             match node.status().not_ready() {

@@ -5,23 +5,44 @@
 //!
 //! Before a request is decoded, the elements of its repeated fields are counted: see `request_shape`.
 
+pub mod framing;
+
 use std::marker::PhantomData;
 
-use bytes::Buf as _;
+use bytes::{Buf as _, Bytes};
 use prost::Message;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic_prost::{ProstCodec, ProstDecoder};
 
-use crate::request_shape::{self, Shaped};
+use crate::request_shape;
+pub use crate::request_shape::Shaped;
 
 /// Initial size of a body's buffer, in bytes. It grows to the size of the message in one step.
 const BUFFER_BYTES: usize = 512;
+/// A shorter message is not checked for padding.
+const SHARED_ALWAYS_BYTES: usize = 1024;
 /// Messages of a stream that are ready at the same time are sent together, up to this total size in bytes. This is tonic's default.
 const YIELD_BYTES: usize = 32 * 1024;
 
 fn buffers() -> BufferSettings {
     BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
+}
+
+/// Decodes a request. Its fields share the memory of `message`, unless most of that is padding, which no limit would count.
+///
+/// # Errors
+/// Fails if it is malformed, or if its repeated fields have too many elements.
+pub fn decode_request<U: Message + Default + Shaped>(message: Bytes) -> Result<U, Status> {
+    U::REQUEST.map_or(Ok(()), |shape| request_shape::check(shape, &message))?;
+    if message.len() < SHARED_ALWAYS_BYTES {
+        return framing::decode(message);
+    }
+    let request: U = framing::decode(message.clone())?;
+    if request.encoded_len() > message.len() / 2 {
+        Ok(request)
+    } else {
+        framing::decode(request.encode_to_vec().into())
+    }
 }
 
 /// A codec for prost's messages.
@@ -44,16 +65,22 @@ where
     type Decoder = CountingDecoder<U>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        SizedEncoder(PhantomData)
+        SizedEncoder::default()
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        CountingDecoder(ProstCodec::<T, U>::raw_decoder(buffers()))
+        CountingDecoder::default()
     }
 }
 
 /// Encodes a message into a buffer that grows at most once.
-pub(crate) struct SizedEncoder<T>(PhantomData<T>);
+pub struct SizedEncoder<T>(PhantomData<T>);
+
+impl<T> Default for SizedEncoder<T> {
+    fn default() -> Self {
+        SizedEncoder(PhantomData)
+    }
+}
 
 impl<T: Message> Encoder for SizedEncoder<T> {
     type Item = T;
@@ -70,21 +97,40 @@ impl<T: Message> Encoder for SizedEncoder<T> {
 }
 
 /// Decodes a message. Refuses a request whose repeated fields have too many elements.
-pub(crate) struct CountingDecoder<U>(ProstDecoder<U>);
+pub struct CountingDecoder<U>(PhantomData<U>);
+
+impl<U> Default for CountingDecoder<U> {
+    fn default() -> Self {
+        CountingDecoder(PhantomData)
+    }
+}
 
 impl<U: Message + Default + Shaped> Decoder for CountingDecoder<U> {
     type Item = U;
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        if let Some(shape) = U::REQUEST {
-            // The chunk contains the whole message, since tonic keeps each message in one piece.
-            request_shape::check(shape, buffer.chunk())?;
-        }
-        self.0.decode(buffer)
+        decode_request(buffer.copy_to_bytes(buffer.remaining())).map(Some)
     }
 
     fn buffer_settings(&self) -> BufferSettings {
         buffers()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::encoding::bytes::encode;
+
+    use super::*;
+    use crate::v1::WatchRequest;
+
+    #[test]
+    fn a_request_does_not_keep_its_padding_in_memory() {
+        let mut padded = WatchRequest { prefix: "orders/".into(), ..Default::default() }.encode_to_vec();
+        encode(999, &vec![0_u8; 1 << 20], &mut padded);
+        let padded = Bytes::from(padded);
+        let request: WatchRequest = decode_request(padded.clone()).unwrap();
+        assert!(request.prefix == "orders/" && padded.is_unique());
     }
 }

@@ -1,0 +1,151 @@
+//! The methods of `cirrus.v1`. Each decodes its request, and passes it to the frontend, whose tables say what it needs and what it does.
+
+use std::sync::Arc;
+
+use cirrus_frontend::{Frontend, Import, Messages, Operation, Pipeline, RequestHead};
+use cirrus_proto::codec::framing::OneMessage;
+use cirrus_proto::codec::{CountingDecoder, Shaped, decode_request};
+use cirrus_proto::{Failure, v1};
+use futures::TryStreamExt as _;
+use futures::future::BoxFuture;
+use hashbrown::HashMap;
+use http_body_util::BodyExt as _;
+use prost::Message;
+use tonic::{Status, Streaming};
+
+use super::answer::{self, Answer};
+use super::whole_messages::{Expected, RequestBody};
+use crate::config::validation::MESSAGE_BYTES_MAX;
+
+/// What tonic allows by default. Only data and code need more.
+const ADMIN_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Strangers may send a request to `Enroll`.
+const SECURITY_MESSAGE_BYTES_MAX: usize = 256 * 1024;
+
+/// An authenticated request.
+pub(super) struct Call {
+    pub(super) frontend: Arc<Frontend>,
+    pub(super) head: RequestHead,
+    pub(super) body: RequestBody,
+    pub(super) message_bytes_max: usize,
+}
+
+pub(super) type Pending = BoxFuture<'static, Result<Answer, Status>>;
+
+/// How a method is served.
+pub(super) struct Method {
+    pub(super) expected: Expected,
+    pub(super) message_bytes_max: usize,
+    pub(super) serve: fn(Call) -> Pending,
+}
+
+/// Returns all methods, by their paths.
+pub(super) fn all() -> HashMap<String, Method> {
+    macro_rules! methods {
+        ($serve:ident: $($request:ident,)*) => {
+            [$(method::<v1::$request>(Expected::One, $serve::<v1::$request, _>)),*]
+        };
+    }
+    let unary = methods! {
+        unary:
+            GetRequest, PutRequest, DeleteRequest, IncrementRequest, BatchRequest, TransactRequest,
+            UploadLibraryRequest, ActivateLibraryRequest, RollbackLibraryRequest, SetLibraryLimitsRequest,
+            ListLibrariesRequest, ListLibraryVersionsRequest, GetLibraryRequest, DeleteLibraryRequest, CallRequest,
+            ListRunningCallsRequest, KillCallRequest, ScheduleProcedureRequest, ListSchedulesRequest,
+            DeleteScheduleRequest,
+            SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlDescribeRequest, SqlListRequest,
+            SqlPutSchemaRequest, SqlGetSchemaRequest, SqlListSchemasRequest, SqlSchemaStatusRequest,
+            SqlPutSphivedbSettingsRequest,
+            StatusRequest, AddNodeRequest, DrainNodeRequest, RemoveNodeRequest, SplitShardsRequest, GetPlanRequest,
+            PauseMovesRequest, ListEventsRequest, GetSettingsRequest, ChangeSettingsRequest, FinalizeUpgradeRequest,
+            RecoverRequest,
+            HistoryGetRequest, HistoryQueryRequest,
+            CreateBackupRequest, GetBackupStatusRequest, ScheduleBackupsRequest, StopBackupsRequest,
+            GetAccessRequest, ChangeAccessRequest, CreateTokenRequest, TestAccessRequest, GetUsageRequest,
+            GetSecurityStatusRequest, InviteNodeRequest, EnrollRequest, IssueCertificateRequest,
+            RotateAuthorityRequest, RotateClusterKeysRequest, ForgetClusterKeyRequest, EraseUsersRequest,
+    };
+    let streaming = methods! {
+        streaming:
+            ScanRequest, WatchRequest, FollowRequest, FollowLogsRequest, SqlQueryStreamRequest, SqlExportRequest,
+            SqlMigrateDatabasesRequest, VerifyRequest, RestoreUsersRequest, RestoreRequest, FollowAuditRequest,
+    };
+    let uploading = [method::<Pipeline>(Expected::Stream, pipeline), method::<Import>(Expected::Stream, import)];
+    unary.into_iter().chain(streaming).chain(uploading).collect()
+}
+
+fn method<O: Operation>(expected: Expected, serve: fn(Call) -> Pending) -> (String, Method) {
+    let message_bytes_max = match O::NAME.split('/').next() {
+        Some("KeyValue" | "Procedures" | "Sql" | "History") => MESSAGE_BYTES_MAX,
+        Some("Security") => SECURITY_MESSAGE_BYTES_MAX,
+        _ => ADMIN_MESSAGE_BYTES_MAX,
+    };
+    (format!("/cirrus.v1.{}", O::NAME), Method { expected, message_bytes_max, serve })
+}
+
+fn unary<O, R>(mut call: Call) -> Pending
+where
+    O: Operation<Response = R> + Message + Default + Shaped + 'static,
+    R: Message,
+{
+    Box::pin(async move {
+        let operation: O = decode_request(only_message(&mut call.body, call.message_bytes_max).await?)?;
+        drop(call.body);
+        answer::message(call.frontend.serve(call.head, operation).await?)
+    })
+}
+
+fn streaming<O, M>(mut call: Call) -> Pending
+where
+    O: Operation<Response = Messages<M>> + Message + Default + Shaped + 'static,
+    M: Message + 'static,
+{
+    Box::pin(async move {
+        let operation: O = decode_request(only_message(&mut call.body, call.message_bytes_max).await?)?;
+        drop(call.body);
+        answer::stream(call.frontend.serve(call.head, operation).await?)
+    })
+}
+
+fn pipeline(Call { frontend, head, body, message_bytes_max }: Call) -> Pending {
+    Box::pin(async move { answer::stream(frontend.serve(head, Pipeline(messages(body, message_bytes_max))).await?) })
+}
+
+fn import(Call { frontend, head, body, message_bytes_max }: Call) -> Pending {
+    Box::pin(async move { answer::message(frontend.serve(head, Import(messages(body, message_bytes_max))).await?) })
+}
+
+async fn only_message(body: &mut RequestBody, bytes_max: usize) -> Result<bytes::Bytes, Status> {
+    let mut message = OneMessage::new(bytes_max);
+    while let Some(frame) = body.frame().await {
+        frame?.data_ref().map_or(Ok(()), |part| message.push(part))?;
+    }
+    message.finish()
+}
+
+fn messages<M: Message + Default + Shaped + 'static>(body: RequestBody, bytes_max: usize) -> Messages<M> {
+    let broken = |status: Status| {
+        Failure::from_status(&status)
+            .unwrap_or_else(|| Failure::invalid_field("request", format!("the stream broke: {}", status.message())))
+    };
+    Box::pin(Streaming::new_request(CountingDecoder::default(), body, None, Some(bytes_max)).map_err(broken))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn the_table_has_exactly_the_methods_of_the_protocol() {
+        let files = prost_types::FileDescriptorSet::decode(cirrus_proto::PUBLIC_FILE_DESCRIPTOR_SET).unwrap().file;
+        let mut declared = BTreeSet::new();
+        for service in files.iter().flat_map(|file| &file.service) {
+            let path = |name| format!("/cirrus.v1.{}/{name}", service.name());
+            declared.extend(service.method.iter().map(|method| (path(method.name()), method.client_streaming())));
+        }
+        let served = all().into_iter().map(|(path, method)| (path, method.expected == Expected::Stream));
+        assert_eq!(served.collect::<BTreeSet<_>>(), declared);
+    }
+}
