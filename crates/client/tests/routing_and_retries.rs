@@ -338,7 +338,7 @@ async fn a_leader_that_comes_back_is_used_again() {
 async fn the_deadline_goes_along_and_a_request_given_up_is_cancelled_on_the_node() {
     let (first, _second, client) = two_nodes_for(0, impatient).await;
     client.put("k", "v").await.unwrap();
-    assert_eq!(first.script().deadlines, ["450000u"], "an attempt of 500 ms, and a little less for the node");
+    assert_eq!(first.script().deadlines, ["450m"], "an attempt of 500 ms, and a little less for the node");
     first.then(Step::Hang);
     {
         let mut request = Box::pin(client.put("k", "v"));

@@ -26,7 +26,7 @@ impl Admin<'_> {
         let node = self.raw.router().node(address);
         match attempt(&node, &StatusRequest::from(scope), self.raw.timeout(), deadline_header(self.raw.timeout())).await
         {
-            Ok(answer) => Ok(answer.into_inner()),
+            Ok(answer) => Ok(answer.message),
             Err(cause) => Err(cause.into_error(address, false)),
         }
     }

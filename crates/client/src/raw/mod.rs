@@ -12,8 +12,8 @@ pub(crate) mod streams;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_proto::ShardMap;
 use cirrus_proto::v1::ScanRequest;
-use cirrus_proto::{LEADER_METADATA, ShardMap};
 use http::HeaderValue;
 use tokio::time::Instant;
 
@@ -147,17 +147,16 @@ impl RawClient {
             let (limit, deadline) = self.attempt_limit(&retry, R::IS_SLOW);
             match attempt(&node, &request, limit, deadline).await {
                 Ok(answer) => {
-                    if let Some(leader) = answer.metadata().get(LEADER_METADATA)
-                        && let Ok(leader) = leader.to_str()
-                    {
+                    if let Some(leader) = answer.leader.as_ref().and_then(|leader| leader.to_str().ok()) {
                         router.learn_leader(request.route(), leader);
                     }
-                    return Ok(answer.into_inner());
+                    return Ok(answer.message);
                 }
                 Err(cause) => {
                     let clock_ms = self.correct_clock(&cause);
                     if !clock_ms.is_some_and(|now_ms| self.renew_id(&mut retry, &mut request, &mut ticket, now_ms)) {
-                        node = self.recover(&mut retry, request.route(), &node, cause).await?;
+                        // Boxed, since the future of every request would otherwise be as large as this one.
+                        node = Box::pin(self.recover(&mut retry, request.route(), &node, cause)).await?;
                     }
                 }
             }

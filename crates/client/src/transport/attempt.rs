@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use cirrus_proto::LEADER_METADATA;
+use cirrus_proto::codec::framing;
 use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderName, HeaderValue};
-use tokio::time::{Instant, timeout};
+use http::{HeaderName, HeaderValue};
+use tokio::time::{Instant, timeout_at};
 use tonic::client::Grpc;
-use tonic::metadata::MetadataMap;
-use tonic::{Extensions, Request, Response, Streaming};
+use tonic::{Request, Streaming};
 use tonic_prost::ProstCodec;
 
 use crate::transport::connection::Connection;
@@ -15,7 +16,7 @@ use crate::transport::node::Node;
 use crate::transport::policy::AttemptError;
 use crate::transport::request::UnaryRequest;
 
-const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+const LEADER: HeaderName = HeaderName::from_static(LEADER_METADATA);
 
 /// Maximum size of an answer. It exceeds tonic's default of 4 MiB, since a call's result alone may take 4 MiB by default, and more if
 /// configured.
@@ -27,35 +28,37 @@ pub(crate) fn grpc(connection: Connection) -> Grpc<Connection> {
     Grpc::with_origin(connection, origin).max_decoding_message_size(ANSWER_BYTES_MAX)
 }
 
+/// A node's answer.
+pub(crate) struct Answer<R> {
+    pub(crate) message: R,
+    /// The address of the shard's leader, if the node has forwarded the request there.
+    pub(crate) leader: Option<HeaderValue>,
+}
+
 /// Sends a request, and waits for its answer for at most `limit`. `deadline` is the [`deadline_header`] for that limit.
 pub(crate) async fn attempt<R: UnaryRequest>(
     node: &Node,
     request: &R,
     limit: Duration,
     deadline: HeaderValue,
-) -> Result<Response<R::Response>, AttemptError> {
-    let started = Instant::now();
+) -> Result<Answer<R::Response>, AttemptError> {
+    let failed = |status| AttemptError::from_status(&status);
+    let ends_at = Instant::now() + limit;
     let connection = node.connection(limit).await.map_err(AttemptError::NotSent)?;
-    let mut headers = HeaderMap::with_capacity(4);
-    headers.insert(GRPC_TIMEOUT, deadline);
-    let message = Request::from_parts(MetadataMap::from_headers(headers), Extensions::new(), request.clone());
-    let mut grpc = grpc(connection);
-    let answer = grpc.unary(message, PathAndQuery::from_static(R::PATH), ProstCodec::default());
-    match timeout(limit.saturating_sub(started.elapsed()), answer).await {
-        Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(status)) => Err(AttemptError::from_status(&status)),
-        Err(_) => Err(AttemptError::TimedOut(limit)),
-    }
+    let answer = connection.unary(R::PATH, deadline, framing::encode(request).map_err(failed)?, ANSWER_BYTES_MAX);
+    let answer = timeout_at(ends_at, answer).await.map_err(|_| AttemptError::TimedOut(limit))?;
+    let (mut headers, message) = answer.map_err(failed)?;
+    Ok(Answer { message: framing::decode(message).map_err(failed)?, leader: headers.remove(LEADER) })
 }
 
 /// Returns the `grpc-timeout` for an attempt. It is a little shorter than the limit, so that the node's own error arrives before the client
 /// stops waiting.
 pub(crate) fn deadline_header(limit: Duration) -> HeaderValue {
     let limit = limit - (limit / 10).min(Duration::from_millis(50));
-    // The gRPC specification allows at most 8 digits.
     let (amount, unit) = match limit.as_micros() {
-        micros @ 0..=99_999_999 => (micros as u64, 'u'),
-        _ => ((limit.as_millis() as u64).min(99_999_999), 'm'),
+        micros @ 0..100_000 => (micros as u64, 'u'),
+        // Whole milliseconds repeat from request to request, so HTTP/2 sends them as one byte. gRPC allows at most 8 digits.
+        _ => (limit.as_millis().min(99_999_999) as u64, 'm'),
     };
     HeaderValue::try_from(format!("{amount}{unit}")).expect("invariant: digits and a letter are a header value")
 }
@@ -89,7 +92,7 @@ mod tests {
     #[test]
     fn deadlines_fit_the_header_and_come_before_the_limit() {
         for (limit_ms, expected) in
-            [(0, "0u"), (1, "900u"), (2_000, "1950000u"), (100_000, "99950000u"), (200_000, "199950m")]
+            [(0, "0u"), (1, "900u"), (100, "90000u"), (2_000, "1950m"), (200_000_000, "99999999m")]
         {
             assert_eq!(deadline_header(Duration::from_millis(limit_ms)), expected, "{limit_ms}");
         }

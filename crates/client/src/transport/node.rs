@@ -73,7 +73,7 @@ impl Node {
         };
         match slot.open() {
             Some(connection) => Ok(connection),
-            None => match timeout(limit, self.dial(slot)).await {
+            None => match Box::pin(timeout(limit, self.dial(slot))).await {
                 Ok(dialed) => dialed,
                 Err(_) => Err(format!("no connection within {} ms", limit.as_millis())),
             },

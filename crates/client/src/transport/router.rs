@@ -244,7 +244,7 @@ impl Router {
             match next {
                 Some((node, Ok(answer))) => {
                     node.answered();
-                    let answer = answer.into_inner();
+                    let answer = answer.message;
                     if self.is_of_cluster(&answer) {
                         answers.push(answer);
                     }

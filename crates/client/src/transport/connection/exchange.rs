@@ -1,15 +1,13 @@
-//! Sends one request over a connection and receives its answer. This is the HTTP service that tonic's codec uses.
+//! Sends a request that has or gets a stream of messages. This is the HTTP service that tonic's codec uses.
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use cirrus_proto::CLUSTER_METADATA;
 use h2::client::ResponseFuture;
 use h2::{Reason, SendStream};
-use http::{HeaderName, Request, Response};
+use http::{Request, Response};
 use http_body::Body as _;
 use tonic::body::Body;
 
@@ -26,31 +24,17 @@ impl tower_service::Service<Request<Body>> for Connection {
     }
 
     fn call(&mut self, request: Request<Body>) -> Exchange {
-        let (mut parts, body) = request.into_parts();
-        if let Some(cluster) = self.cluster.get() {
-            parts.headers.insert(CLUSTER, cluster.clone());
-        }
-        if let Some((name, value)) = self.authorization.header() {
-            parts.headers.insert(name, value);
-        }
+        let (parts, body) = request.into_parts();
         let body_ended = body.is_end_stream();
-        match self.requests.send_request(Request::from_parts(parts, ()), body_ended) {
+        match self.open_stream(Request::from_parts(parts, ()), body_ended) {
             Ok((answer, stream)) => {
                 let upload = (!body_ended).then(|| Upload::new(body, stream));
                 Exchange::Sent { answer, upload }
             }
-            Err(error) => {
-                // The node is closing the connection, so the next request needs a new one.
-                if error.is_go_away() {
-                    self.ended.store(true, Ordering::Release);
-                }
-                Exchange::Refused(Some(error))
-            }
+            Err(error) => Exchange::Refused(Some(error)),
         }
     }
 }
-
-const CLUSTER: HeaderName = HeaderName::from_static(CLUSTER_METADATA);
 
 /// Sends a request's body while it waits for the answer's headers. Dropping this future resets the stream, so that the node stops working
 /// on the request.

@@ -1,8 +1,8 @@
 //! Opens an HTTP/2 connection to a node, pings the node, and notices when the connection is lost.
 //!
-//! tonic only encodes and decodes here; this module transports the messages. tonic's own channel would pass every request to a worker task,
-//! which passes it to hyper's connection task, which spawns a task that waits for the answer. Here, the caller's task writes into the
-//! connection's send buffer, and the answer wakes it directly.
+//! tonic only encodes and decodes streams here; this module transports the messages. tonic's own channel would pass every request to a
+//! worker task, which passes it to hyper's connection task, which spawns a task that waits for the answer. Here, the caller's task writes
+//! into the connection's send buffer, and the answer wakes it directly.
 //!
 //! Each connection has one task, which drives the socket and sends pings. The task ends when the peer closes the connection, when a ping is
 //! not answered in time, or when the last handle is dropped. Every request in flight then fails immediately.
@@ -10,6 +10,7 @@
 mod body;
 mod exchange;
 mod socket;
+mod unary;
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,9 +18,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use h2::client::SendRequest;
-use h2::{Ping, PingPong};
-use http::{HeaderValue, Uri};
+use cirrus_proto::CLUSTER_METADATA;
+use h2::client::{ResponseFuture, SendRequest};
+use h2::{Ping, PingPong, SendStream};
+use http::{HeaderName, HeaderValue, Request, Uri};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::{Authorization, ClientConfig};
@@ -105,6 +107,26 @@ impl Connection {
     /// Returns the scheme and authority for requests on this connection.
     pub(crate) fn origin(&self) -> Uri {
         self.origin.clone()
+    }
+
+    /// Sends a request's headers, with the cluster's id and the credentials.
+    fn open_stream(
+        &mut self,
+        mut request: Request<()>,
+        is_whole: bool,
+    ) -> Result<(ResponseFuture, SendStream<Bytes>), h2::Error> {
+        if let Some(cluster) = self.cluster.get() {
+            request.headers_mut().insert(const { HeaderName::from_static(CLUSTER_METADATA) }, cluster.clone());
+        }
+        if let Some((name, value)) = self.authorization.header() {
+            request.headers_mut().insert(name, value);
+        }
+        self.requests.send_request(request, is_whole).inspect_err(|error| {
+            // The node is closing the connection, so the next request needs a new one.
+            if error.is_go_away() {
+                self.ended.store(true, Ordering::Release);
+            }
+        })
     }
 
     pub(crate) fn is_open(&self) -> bool {
