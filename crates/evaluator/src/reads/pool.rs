@@ -1,5 +1,4 @@
-//! A pool for reads that block or need a lot of processor time. They run on blocking threads, outside the shards' executors. Each sees a
-//! consistent snapshot of its shard's state.
+//! A pool for reads that block or need a lot of processor time. They run on blocking threads, outside the shards' executors.
 
 use cirrus_machine::threads;
 use std::collections::BTreeMap;
@@ -8,6 +7,7 @@ use tokio::time::Instant;
 
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Shard, SnapshotView};
+use cirrus_storage::ShardState;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -62,7 +62,7 @@ impl<T: Send + 'static> ReadPool<T> {
         ReadPool { what, permits: FairSemaphore::new(cores.max(2) * READS_PER_CORE), idle: Arc::default() }
     }
 
-    /// Reads this node's newest state. Uses an idle `T`, or creates one with `make` if none is idle. Waits for its turn until the deadline.
+    /// Reads a snapshot of this node's newest state. Uses an idle `T`, or else creates one with `make`. Waits until the deadline at most.
     ///
     /// # Errors
     /// DEADLINE_EXCEEDED; the errors of `make` and `read`.
@@ -73,6 +73,21 @@ impl<T: Send + 'static> ReadPool<T> {
         deadline: Instant,
         make: impl FnOnce() -> Result<T, Failure>,
         read: impl FnOnce(&mut T, &SnapshotView<'_>) -> Result<R, Failure> + Send + 'static,
+    ) -> Result<R, Failure> {
+        let on_snapshot =
+            |tool: &mut T, state: &ShardState| read(tool, &SnapshotView(state.pin().snapshot(), state.cipher()));
+        self.run_without_snapshot(shard, user, deadline, make, on_snapshot).await
+    }
+
+    /// Like [`Self::run`], for a read whose lookups may see different states. After a snapshot, the state keeps its buffers sorted, which
+    /// slows down the shard's writes.
+    pub(crate) async fn run_without_snapshot<R: Send + 'static>(
+        &self,
+        shard: &Shard,
+        user: &[u8],
+        deadline: Instant,
+        make: impl FnOnce() -> Result<T, Failure>,
+        read: impl FnOnce(&mut T, &ShardState) -> Result<R, Failure> + Send + 'static,
     ) -> Result<R, Failure> {
         let what = self.what;
         let late = || {
@@ -86,8 +101,7 @@ impl<T: Send + 'static> ReadPool<T> {
         let (state, idle) = (shard.state().clone(), self.idle.clone());
         let answered = threads::spawn_blocking(move || {
             let _permit = permit;
-            let pinned = state.pin();
-            let outcome = read(&mut tool, &SnapshotView(pinned.snapshot(), state.cipher()));
+            let outcome = read(&mut tool, &state);
             idle.lock().push(tool);
             outcome
         });

@@ -11,7 +11,8 @@ use cirrus_proto::v1::{
     GetLibraryResponse, ReadConsistency, SqlDbfileRange, SqlGetSchemaResponse, SqlListSchemasResponse,
 };
 use cirrus_proto::{Failure, Principal};
-use cirrus_replication::{MemoryView, Shard, SnapshotView};
+use cirrus_replication::{MemoryView, Shard, SnapshotView, StateView};
+use cirrus_storage::ShardState;
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -65,7 +66,7 @@ impl Reader {
         }
         // Store the clock, and repeat the read with the stored clock. In the meantime, a command may have renewed a value that the first
         // read treated as expired.
-        shard.store_clock(deadline).await?;
+        Box::pin(shard.store_clock(deadline)).await?;
         self.read(shard, query, ReadTime::Stored, deadline).await?.answer
     }
 
@@ -76,15 +77,16 @@ impl Reader {
         time: ReadTime,
         deadline: Instant,
     ) -> Result<Timed<Result<QueryResult, Failure>>, Failure> {
+        // Whatever waits for another thread is boxed, since the future of every get would otherwise be as large as its future.
         match describe_query(query).source {
             Source::Procedure(request) if shard.id() != CATALOG_SHARD => {
                 let Timed { answer, relies_on_clock } =
-                    self.calls.run(shard, request.clone(), query.caller.clone(), time, deadline).await?;
+                    Box::pin(self.calls.run(shard, request.clone(), query.caller.clone(), time, deadline)).await?;
                 let answer = answer.map(|response| QueryResult { kind: Some(query_result::Kind::Call(response)) });
                 Ok(Timed { answer, relies_on_clock })
             }
             Source::Databases if shard.id() != CATALOG_SHARD => {
-                let kind = self.databases.run(shard, query, deadline).await?;
+                let kind = Box::pin(self.databases.run(shard, query, deadline)).await?;
                 Ok(Timed { answer: Ok(QueryResult { kind: Some(kind) }), relies_on_clock: false })
             }
             Source::State | Source::Procedure(_) | Source::Databases => {
@@ -120,6 +122,10 @@ impl Reader {
         }
         let user = Claim::of_query(query).user();
         let (shard_id, query, limits) = (shard.id(), query.clone(), self.limits);
+        if matches!(query.kind, Some(Kind::Get(_))) {
+            let get = move |(): &mut (), state: &ShardState| Ok(read(shard_id, &StateView(state), &query, &limits));
+            return Box::pin(self.disk.run_without_snapshot(shard, user, deadline, || Ok(()), get)).await;
+        }
         // A scan may read far more than it returns, so the size of its answer does not pay for it.
         let shares = matches!(query.kind, Some(Kind::Scan(_))).then(|| self.shares.clone());
         let read = move |(): &mut (), view: &SnapshotView<'_>| {
@@ -129,7 +135,7 @@ impl Reader {
                 None => read(),
             })
         };
-        self.disk.run(shard, user, deadline, || Ok(()), read).await
+        Box::pin(self.disk.run(shard, user, deadline, || Ok(()), read)).await
     }
 }
 
@@ -140,7 +146,7 @@ impl Reader {
 pub async fn await_consistency(shard: &Shard, consistency: ReadConsistency, deadline: Instant) -> Result<(), Failure> {
     match consistency {
         ReadConsistency::Unspecified | ReadConsistency::Linearizable => shard.read_barrier(deadline).await,
-        ReadConsistency::Lease => shard.lease_barrier(deadline).await,
+        ReadConsistency::Lease => Box::pin(shard.lease_barrier(deadline)).await,
         ReadConsistency::Stale => Ok(()),
     }
 }
