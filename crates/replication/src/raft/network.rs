@@ -37,6 +37,9 @@ const LINK_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How often it checks the link in this time.
 const LINK_WAIT_PAUSE: Duration = Duration::from_millis(20);
 
+/// A stream is busy if its entries are less than this far apart. When they stop, the follower learns of the last commit this much later.
+const BUSY_INTERVAL: Duration = Duration::from_millis(10);
+
 type AppendResults<'s> = BoxStream<'s, Result<StreamAppendResult, RPCError<TypeConfig>>>;
 
 /// Creates the clients of one shard.
@@ -220,16 +223,26 @@ impl Drop for AbortOnDrop {
 
 /// Sends a stream's requests. Requests with entries do not wait for earlier answers, as long as the window has room.
 ///
-/// A request without entries only informs the follower about a commit. It waits a few milliseconds for other frames to the same node, and
-/// is dropped if one of them is a later request on the same stream. It gets no answer, since the answer to later entries covers everything
-/// before them.
-async fn pump<S>(target: Target, call: Arc<Call>, window: Arc<AppendWindow>, budget: Arc<TransferBudget>, mut input: S)
+/// A request without entries only informs the follower about a commit. On a busy stream, it is dropped if entries follow, which bring the
+/// same news, since each request costs the follower a round of its Raft group. It gets no answer, since the answer to later entries covers
+/// everything before them.
+async fn pump<S>(target: Target, call: Arc<Call>, window: Arc<AppendWindow>, budget: Arc<TransferBudget>, input: S)
 where
     S: Stream<Item = AppendRequest> + Unpin,
 {
     // The first request on a stream determines the follower's position, so it needs an answer even if it has no entries.
     let mut probed = false;
-    while let Some(request) = input.next().await {
+    let (mut input, mut pace) = (input.fuse(), Pace::default());
+    while let Some(mut request) = input.next().await {
+        while request.entries.is_empty()
+            && let Some(until) = pace.next_entries_by()
+            && let Ok(Some(later)) = tokio::time::timeout_at(until, input.next()).await
+        {
+            request = later;
+        }
+        if !request.entries.is_empty() {
+            pace.note_entries();
+        }
         let silent = request.entries.is_empty() && probed;
         // Only entries that are older than the replica count as a copy of the shard's data. New writes must never wait for the budget.
         if request.entries.first().is_some_and(|entry| entry.log_id.index < added_at(target.replica_id)) {
@@ -246,6 +259,24 @@ where
     }
     // If the link has broken, the stream has ended anyway.
     let _ = call.send(target, Body::AppendEnd(pb::Blank {})).await;
+}
+
+/// Knows whether a stream is so busy that its next entries will come soon.
+#[derive(Default)]
+struct Pace {
+    last_entries: Option<Instant>,
+    is_busy: bool,
+}
+
+impl Pace {
+    fn note_entries(&mut self) {
+        let now = Instant::now();
+        self.is_busy = self.last_entries.replace(now).is_some_and(|last| now - last < BUSY_INTERVAL);
+    }
+
+    fn next_entries_by(&self) -> Option<Instant> {
+        self.last_entries.filter(|_| self.is_busy).map(|last| last + BUSY_INTERVAL).filter(|by| *by > Instant::now())
+    }
 }
 
 /// The answers to one append stream.

@@ -200,7 +200,7 @@ impl Executor {
         while !leading.broken
             && let Some(first) = waiting.front().map(|first| first.command.clone())
         {
-            match self.window.departure(leading.in_flight, leading.overlay.bytes()) {
+            match self.window.departure(leading.in_flight, leading.overlay.bytes(), waiting.ready().len()) {
                 Departure::Now => {}
                 Departure::At(at) => {
                     self.proposes_at = Some(at);
@@ -224,7 +224,7 @@ impl Executor {
             self.metrics.evaluate_seconds.record(batch.evaluated_in.as_secs_f64());
             self.load.record(&first, batch.evaluated_in);
             self.sleep.wake().await;
-            self.window.note_proposed();
+            self.window.note_proposed(batch.replies.len());
             self.propose(&mut leading, batch).await;
         }
         while let Some((id, task)) = waiting.next_task() {

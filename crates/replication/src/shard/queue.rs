@@ -70,7 +70,7 @@ impl Queue {
     }
 
     /// Returns the next commands, some of which may turn out to be held.
-    pub(crate) fn ready(&self) -> impl Iterator<Item = &Envelope> {
+    pub(crate) fn ready(&self) -> impl ExactSizeIterator<Item = &Envelope> {
         self.ready.iter()
     }
 

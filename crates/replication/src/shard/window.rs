@@ -1,6 +1,7 @@
 //! Decides how many proposals a leader has in flight.
 //!
-//! Between near nodes, two are enough: while they are in flight, commands gather, so batches grow with the load. Between distant nodes, a
+//! Between near nodes, two are enough: while they are in flight, commands gather, so batches grow with the load. The second one leaves
+//! only once it is as large as the first, since an entry costs the replicas as much as several commands. Between distant nodes, a
 //! command would then wait up to a whole round trip before it is even proposed. There, further proposals leave at even intervals.
 //!
 //! ```text
@@ -18,7 +19,7 @@ use tokio::time::Instant;
 use crate::raft::group::Group;
 use crate::transport::links::Links;
 
-/// This many proposals may always be in flight.
+/// This many proposals may be in flight between near nodes.
 pub(crate) const IN_FLIGHT_MIN: usize = 2;
 /// Maximum number of further ones. Each needs up to two of a follower's `APPENDS_IN_FLIGHT`.
 const FURTHER_MAX: u32 = 24;
@@ -44,20 +45,22 @@ pub(crate) struct Window {
     /// The round trip to a quorum, and when it was looked up.
     measured: Option<(Duration, Instant)>,
     last_proposed: Instant,
+    /// Number of commands in the last proposal.
+    last_commands: usize,
 }
 
 impl Window {
     pub(crate) fn new(group: Group, links: Arc<Links>) -> Window {
-        Window { group, links, measured: None, last_proposed: Instant::now() }
+        Window { group, links, measured: None, last_proposed: Instant::now(), last_commands: 0 }
     }
 
-    pub(crate) fn note_proposed(&mut self) {
-        self.last_proposed = Instant::now();
+    pub(crate) fn note_proposed(&mut self, commands: usize) {
+        (self.last_proposed, self.last_commands) = (Instant::now(), commands);
     }
 
-    /// `bytes` is the size of the effects in flight.
-    pub(crate) fn departure(&mut self, in_flight: usize, bytes: usize) -> Departure {
-        if in_flight < IN_FLIGHT_MIN {
+    /// `bytes` is the size of the effects in flight, and `waiting` the number of commands that could be proposed.
+    pub(crate) fn departure(&mut self, in_flight: usize, bytes: usize, waiting: usize) -> Departure {
+        if in_flight == 0 || in_flight < IN_FLIGHT_MIN && waiting >= self.last_commands {
             return Departure::Now;
         }
         let now = Instant::now();
@@ -87,7 +90,7 @@ impl Window {
 /// Returns how long after the last proposal a further one may leave; `None` if the window is full.
 fn interval(round_trip: Duration, in_flight: usize) -> Option<Duration> {
     let further = (round_trip.as_micros() / INTERVAL_MIN.as_micros()).min(FURTHER_MAX.into()) as u32;
-    (in_flight < IN_FLIGHT_MIN + further as usize).then(|| round_trip / further.max(1))
+    (further > 0 && in_flight < IN_FLIGHT_MIN + further as usize).then(|| round_trip / further)
 }
 
 #[cfg(test)]
@@ -99,7 +102,8 @@ mod tests {
         let of = |round_trip_ms, in_flight| {
             interval(Duration::from_millis(round_trip_ms), in_flight).map(|gap| gap.as_millis())
         };
-        assert_eq!([of(0, 2), of(1, 2)], [None, None]);
+        assert_eq!([of(0, 1), of(0, 2), of(1, 2)], [None; 3]);
+        assert_eq!(of(20, 1), Some(2), "between distant nodes, a small batch does not wait for a round trip");
         assert_eq!([of(20, 2), of(20, 11), of(20, 12)], [Some(2), Some(2), None]);
         assert_eq!([of(240, 25), of(240, 26)], [Some(10), None]);
     }
