@@ -125,7 +125,7 @@ impl Router {
     ///
     /// # Errors
     /// Like [`Shard::submit`]; PROCEDURE_SUSPENDED, LIBRARY_BUDGET_EXCEEDED.
-    pub fn submit(&self, shard_id: u32, command: Command, deadline: Instant) -> Option<Result<Queued, Failure>> {
+    pub fn submit(&self, shard_id: u32, command: Arc<Command>, deadline: Instant) -> Option<Result<Queued, Failure>> {
         let shard = self.local_leader(shard_id)?;
         let admitted =
             self.cluster.check_not_restoring(Some(&command)).and_then(|()| self.evaluators.admit(&shard, &command));

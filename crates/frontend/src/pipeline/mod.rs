@@ -89,6 +89,10 @@ struct Routes {
 }
 
 impl Routing for Routes {
+    fn caller(&self) -> &Caller {
+        &self.context.caller
+    }
+
     fn check(&self, operation: &Operation) -> Result<u32, Failure> {
         match operation {
             Operation::Command(command) => self.shards.check_command(&self.context.caller, command),
@@ -148,10 +152,10 @@ fn run(shards: &Arc<Shards>, caller: &Caller, job: Job) -> impl Future<Output = 
     let shards = Arc::clone(shards);
     let running = match (operation, runner) {
         (Operation::Command(command), _) => {
-            Running::Submitted(submit(&shards, caller, rpc, shard_id, command, deadline), response_of_reply)
+            Running::Submitted(submit(&shards, rpc, shard_id, command, deadline), response_of_reply)
         }
         (Operation::Get(get), Some(Runner::Executor)) => Running::Submitted(
-            submit(&shards, caller, rpc, shard_id, ordered_read(get), deadline),
+            submit(&shards, rpc, shard_id, Arc::new(ordered_read(caller, get)), deadline),
             response_of_ordered_read,
         ),
         (Operation::Get(get), _) => {
@@ -187,20 +191,16 @@ enum Running {
     Read(BoxFuture<'static, Result<Response, Failure>>),
 }
 
-/// The only way of a pipeline's command to its shard. It gets its caller here, so that the copy that is kept for a retry need not have one.
+/// The only way of a pipeline's command to its shard.
 fn submit(
     shards: &Shards,
-    caller: &Caller,
     rpc: &'static str,
     shard_id: u32,
-    command: Command,
+    command: Arc<Command>,
     deadline: Instant,
 ) -> Result<Queued, Failure> {
     let _entered = request_span(rpc, shard_id, &command).entered();
-    shards
-        .router()
-        .submit(shard_id, Command { caller: Some(caller.clone()), ..command }, deadline)
-        .unwrap_or_else(|| Err(shards.router().elsewhere(shard_id)))
+    shards.router().submit(shard_id, command, deadline).unwrap_or_else(|| Err(shards.router().elsewhere(shard_id)))
 }
 
 async fn read(

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{PipelineRequest, PipelineResponse};
 use cirrus_proto::{Failure, Reason, ShardMap};
@@ -42,6 +43,8 @@ const ROOM_PAUSE: Duration = Duration::from_millis(10);
 
 /// The operations that a pipeline needs from its node.
 pub(super) trait Routing: Send + Unpin + 'static {
+    /// Returns who sends the requests.
+    fn caller(&self) -> &Caller;
     /// Validates an operation that has just arrived, decides whether the caller may send it, and returns its shard.
     fn check(&self, operation: &Operation) -> Result<u32, Failure>;
     /// Returns the shard to which a checked operation belongs now.
@@ -213,11 +216,13 @@ where
     fn accept(&mut self, request: PipelineRequest, now: Instant) {
         let number = self.next_number;
         self.next_number += 1;
-        let routed = Operation::of(request.request).and_then(|operation| match self.shards.check(&operation) {
-            Ok(shard_id) => Ok((operation, shard_id)),
-            Err(failure) => {
-                METRICS[operation.kind()].record(failure.code().into(), Duration::ZERO);
-                Err(failure)
+        let routed = Operation::of(self.shards.caller(), request.request).and_then(|operation| {
+            match self.shards.check(&operation) {
+                Ok(shard_id) => Ok((operation, shard_id)),
+                Err(failure) => {
+                    METRICS[operation.kind()].record(failure.code().into(), Duration::ZERO);
+                    Err(failure)
+                }
             }
         });
         let (operation, shard_id) = match routed {

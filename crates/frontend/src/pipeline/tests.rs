@@ -7,9 +7,10 @@ mod splits;
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
+use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{GetRequest, GetResponse, PipelineRequest, PipelineResponse, PutRequest, PutResponse};
@@ -63,6 +64,11 @@ struct Client {
 struct Routes(Arc<World>);
 
 impl Routing for Routes {
+    fn caller(&self) -> &Caller {
+        static CALLER: LazyLock<Caller> = LazyLock::new(Caller::default);
+        &CALLER
+    }
+
     fn check(&self, operation: &Operation) -> Result<u32, Failure> {
         self.route(operation)
     }

@@ -1,7 +1,9 @@
 //! Converts between a pipeline's messages and shards' commands.
 
+use std::sync::Arc;
+
 use cirrus_engine::slots_of_command;
-use cirrus_proto::internal::v1::{Command, command, reply};
+use cirrus_proto::internal::v1::{Caller, Command, command, reply};
 use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{
@@ -14,16 +16,15 @@ use super::lane::Access;
 use crate::observation::MethodMetrics;
 
 /// A validated request from a pipeline.
-// A smaller variant would have to box the command, which costs an allocation for each write.
-#[allow(clippy::large_enum_variant)]
 #[derive(Clone, Debug)]
 pub(super) enum Operation {
     Get(GetRequest),
-    Command(Command),
+    /// The shard shares it, so keeping it for a retry costs no copy.
+    Command(Arc<Command>),
 }
 
 impl Operation {
-    pub(super) fn of(request: Option<Request>) -> Result<Operation, Failure> {
+    pub(super) fn of(caller: &Caller, request: Option<Request>) -> Result<Operation, Failure> {
         let kind = match request {
             Some(Request::Get(get)) => return Ok(Operation::Get(get)),
             Some(Request::Put(put)) => command::Kind::Put(put),
@@ -33,14 +34,14 @@ impl Operation {
             Some(Request::Transact(transact)) => command::Kind::Transact(transact),
             None => return Err(Failure::invalid_field("request", "one must be set")),
         };
-        Ok(Operation::Command(Command::own(kind)))
+        Ok(Operation::Command(Arc::new(Command::of(caller, kind))))
     }
 
     /// Converts the operation back into a message, so that it can be sent to another node.
     pub(super) fn into_request(self) -> Option<Request> {
         match self {
             Operation::Get(get) => Some(Request::Get(get)),
-            Operation::Command(command) => match command.kind? {
+            Operation::Command(command) => match Arc::unwrap_or_clone(command).kind? {
                 command::Kind::Put(put) => Some(Request::Put(put)),
                 command::Kind::Delete(delete) => Some(Request::Delete(delete)),
                 command::Kind::Increment(increment) => Some(Request::Increment(increment)),
@@ -72,8 +73,10 @@ impl Operation {
     pub(super) fn size(&self) -> usize {
         match self {
             Operation::Get(get) => get.key.len(),
-            Operation::Command(Command { kind: Some(command::Kind::Put(put)), .. }) => put.key.len() + put.value.len(),
-            Operation::Command(command) => prost::Message::encoded_len(command),
+            Operation::Command(command) => match &command.kind {
+                Some(command::Kind::Put(put)) => put.key.len() + put.value.len(),
+                other => other.as_ref().map_or(0, command::Kind::encoded_len),
+            },
         }
     }
 
@@ -103,11 +106,11 @@ pub(super) static METRICS: [MethodMetrics; 6] = [
 ];
 
 /// Converts a read into a command for the executor, which runs it after the earlier writes.
-pub(super) fn ordered_read(get: GetRequest) -> Command {
+pub(super) fn ordered_read(caller: &Caller, get: GetRequest) -> Command {
     let get = GetRequest { consistency: ReadConsistency::Unspecified as i32, ..get };
     let operation = TransactOperation { operation: Some(transact_operation::Operation::Get(get)) };
     let transact = TransactRequest { success: vec![operation], ..TransactRequest::default() };
-    Command::own(command::Kind::Transact(transact))
+    Command::of(caller, command::Kind::Transact(transact))
 }
 
 /// Converts the reply to an [`ordered_read`] into an answer.
@@ -159,11 +162,11 @@ mod tests {
             Request::Transact(v1::TransactRequest::default()),
         ];
         for (kind, request) in requests.into_iter().enumerate() {
-            let operation = Operation::of(Some(request.clone())).unwrap();
+            let operation = Operation::of(&Caller::default(), Some(request.clone())).unwrap();
             assert_eq!(operation.kind(), kind);
             assert_eq!(operation.into_request(), Some(request));
         }
-        assert_eq!(Operation::of(None).unwrap_err().reason, Reason::InvalidField);
+        assert_eq!(Operation::of(&Caller::default(), None).unwrap_err().reason, Reason::InvalidField);
     }
 
     #[test]
@@ -176,7 +179,7 @@ mod tests {
 
     #[test]
     fn an_ordered_read_answers_like_a_get() {
-        let command = ordered_read(GetRequest { key: "k".into(), consistency: 2 });
+        let command = ordered_read(&Caller::default(), GetRequest { key: "k".into(), consistency: 2 });
         assert!(matches!(command.kind, Some(command::Kind::Transact(transact)) if transact.success.len() == 1));
         let get = GetResponse { found: true, value: "v".into(), ..GetResponse::default() };
         let results = vec![TransactResult { result: Some(transact_result::Result::Get(get.clone())) }];
