@@ -85,15 +85,16 @@ impl Round {
 
     /// Asks every voter. Answers a shard's reads as soon as a quorum has confirmed its leader.
     async fn run(mut self, links: &Links, bound: Duration) {
-        let nodes = self.open.values().flat_map(|open| open.led.nodes.values());
+        let nodes = self.open.values().flat_map(|open| open.led.nodes());
         // A node that lost its data may be a member of a shard twice, with its old and its new incarnation. Ask both incarnations.
-        let nodes: BTreeMap<_, _> = nodes.map(|node| ((node.node_id, node.incarnation), node.clone())).collect();
+        let nodes: BTreeMap<_, _> = nodes.map(|node| ((node.node_id, node.incarnation), node)).collect();
         let question = self.question();
         let mut answers: FuturesUnordered<_> = nodes
             .into_values()
             .filter(|node| node.node_id != self.node_id)
             .map(|node| {
-                let (link, body) = (links.to(&node), Body::ConfirmLeader(question.clone()));
+                let (link, body) = (links.to(node), Body::ConfirmLeader(question.clone()));
+                let node = node.node_id;
                 async move { (node, link.ask(Target::default(), body, bound).await) }
             })
             .collect();
@@ -102,8 +103,8 @@ impl Round {
         {
             match answered {
                 Ok(Body::ConfirmLeaderResponse(response)) => self.confirm(&response.confirmed),
-                Ok(_) => tracing::warn!(%node, "an unexpected answer to a round of read index"),
-                Err(down) => tracing::debug!(%node, %down, "no answer to a round of read index"),
+                Ok(_) => tracing::warn!(node, "an unexpected answer to a round of read index"),
+                Err(down) => tracing::debug!(node, %down, "no answer to a round of read index"),
             }
         }
         for (shard_id, open) in self.open {
@@ -115,7 +116,7 @@ impl Round {
         for pb::ConfirmedLeadership { shard_id, replica_id } in confirmed {
             if let Some(open) = self.open.get_mut(shard_id) {
                 open.confirmed.insert(*replica_id);
-                if is_quorum(&open.led.voters, |id| open.confirmed.contains(id))
+                if is_quorum(open.led.voters(), |id| open.confirmed.contains(id))
                     && let Some(open) = self.open.remove(shard_id)
                 {
                     answer(open.reads, &Ok(()));

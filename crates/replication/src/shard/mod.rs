@@ -384,12 +384,8 @@ impl Shard {
             let view = self.leader.borrow();
             view.is_here.then_some(view.term)?
         };
-        let server = self.group.server_metrics();
-        let membership = server.borrow_watched().membership_config.membership().clone();
-        let voters = membership.get_joint_config().clone();
-        let votes = |id: &u64| voters.iter().any(|set| set.contains(id));
-        let nodes = membership.nodes().filter(|(id, _)| votes(id)).map(|(id, node)| (*id, node.clone())).collect();
-        Some(LedShard { term, replica_id: self.replica_id, voters, nodes })
+        let members = self.group.server_metrics().borrow_watched().membership_config.clone();
+        Some(LedShard { term, replica_id: self.replica_id, members })
     }
 
     /// Whether this replica's newest vote is for `replica_id` in `term`. A vote counts even while it is still being saved.

@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use crate::node::Node;
+use crate::raft::types::StoredMembership;
 
 /// What a waiting read is told.
 pub(crate) type Answer = Result<(), Failure>;
@@ -44,10 +45,19 @@ pub(crate) struct LedShard {
     pub(crate) term: u64,
     /// The id of the leader's replica.
     pub(crate) replica_id: u64,
-    /// The voters' nodes, by replica id.
-    pub(crate) nodes: BTreeMap<u64, Node>,
-    /// The sets of voters: usually one, but two while the membership changes. A read needs a quorum of each set.
-    pub(crate) voters: Vec<BTreeSet<u64>>,
+    pub(crate) members: Arc<StoredMembership>,
+}
+
+impl LedShard {
+    /// Returns the sets of voters: usually one, but two while the membership changes. A read needs a quorum of each set.
+    pub(crate) fn voters(&self) -> &[BTreeSet<u64>] {
+        self.members.membership().get_joint_config()
+    }
+
+    /// Returns the voters' nodes, some of them twice while the membership changes.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &Node> {
+        self.voters().iter().flatten().filter_map(|id| self.members.membership().get_node(id))
+    }
 }
 
 impl ReadIndex {

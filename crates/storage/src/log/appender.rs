@@ -46,6 +46,9 @@ pub(super) struct Appender {
     segment_bytes: u64,
     /// The last committed id of each shard in the batch. Earlier committed ids are not written, since the last one replaces them.
     committed: Vec<(u32, Option<LogId>)>,
+    fsync_seconds: metrics::Histogram,
+    batch_operations: metrics::Histogram,
+    append_bytes: metrics::Counter,
 }
 
 impl Appender {
@@ -66,6 +69,9 @@ impl Appender {
             batch_bytes_max,
             segment_bytes,
             committed: Vec::new(),
+            fsync_seconds: metrics::histogram!("cirrus_log_fsync_seconds"),
+            batch_operations: metrics::histogram!("cirrus_log_batch_operations"),
+            append_bytes: metrics::counter!("cirrus_log_append_bytes_total"),
         };
         appender.report();
         appender
@@ -99,9 +105,9 @@ impl Appender {
         self.end.file.sync_data().map_err(failed)?;
         #[cfg(test)]
         core.fsyncs.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
-        metrics::histogram!("cirrus_log_fsync_seconds").record(started.elapsed());
-        metrics::histogram!("cirrus_log_batch_operations").record(operations.len() as f64);
-        metrics::counter!("cirrus_log_append_bytes_total").increment(appended_bytes);
+        self.fsync_seconds.record(started.elapsed());
+        self.batch_operations.record(operations.len() as f64);
+        self.append_bytes.increment(appended_bytes);
 
         core.last_record.store(sequence, std::sync::atomic::Ordering::Release);
         self.end.next_sequence += 1;

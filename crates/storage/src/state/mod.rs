@@ -100,6 +100,7 @@ pub struct ShardState {
     live: RwLock<Arc<Live>>,
     /// Locked while writing to the live instance or replacing it, so that no effect is written to an instance that has been replaced.
     writes: Mutex<()>,
+    applied_bytes: metrics::Counter,
 }
 
 /// The store that currently serves reads and writes.
@@ -162,7 +163,13 @@ impl ShardState {
     pub fn open(directory: &Path, resources: &SharedResources) -> Result<Self, StorageError> {
         let (generations, live) = Generations::open(resources.disk().clone(), directory)?;
         let live = Arc::new(Live::open(live, resources)?);
-        Ok(Self { resources: resources.clone(), generations, live: RwLock::new(live), writes: Mutex::default() })
+        Ok(Self {
+            resources: resources.clone(),
+            generations,
+            live: RwLock::new(live),
+            writes: Mutex::default(),
+            applied_bytes: metrics::counter!("cirrus_state_apply_bytes_total"),
+        })
     }
 
     /// Returns the disk with the state.
@@ -221,7 +228,7 @@ impl ShardState {
         // Add one for the entry itself, since its applied id must be flushed even if it has no effects.
         live.applied_bytes.fetch_add(bytes + 1, Ordering::Relaxed);
         live.deletions.fetch_add(deletions, Ordering::Relaxed);
-        metrics::counter!("cirrus_state_apply_bytes_total").increment(bytes);
+        self.applied_bytes.increment(bytes);
         Ok(())
     }
 
