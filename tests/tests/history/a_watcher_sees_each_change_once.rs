@@ -3,8 +3,12 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use cirrus_client::raw::Changes;
 use cirrus_client::{Client, Reason};
+use cirrus_proto::internal::v1::FollowPosition;
+use cirrus_proto::v1::key_value_client::KeyValueClient;
 use cirrus_proto::v1::{Cause, FollowRequest, PutRequest, WatchRequest};
 use cirrus_tests::backups::wait_archived;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
@@ -13,6 +17,7 @@ use cirrus_tests::placement::check_split;
 use cirrus_tests::sql::database;
 use cirrus_tests::wait::{PATIENCE, eventually};
 use cirrus_tests::writers::Writers;
+use prost::Message as _;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
 fn count(client: &Client) -> Writers {
@@ -214,5 +219,46 @@ async fn a_stream_for_one_database_has_nothing_else() -> TestResult {
         }
     };
     assert_eq!((first.keys.len(), &first.databases[0].database), (0, &Some(database("ada", "notes"))));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forged_position_harms_no_other_watcher() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(4, 1).await?;
+    client.put("other", "").await?;
+    let voters =
+        cluster.status().await?.shards.into_iter().find(|shard| shard.shard_id == 1).context("shard 1")?.voters;
+    let mut nodes = cluster.node_ids();
+    // A node without a replica reads another one's log, so the fence matters there.
+    nodes.retain(|node_id| !voters.contains(node_id));
+    let address = cluster.endpoint(*nodes.first().context("a node without a replica")?)?;
+    let mut node = KeyValueClient::connect(format!("http://{address}")).await?;
+    let mut open = async |position| {
+        let request = WatchRequest { prefix: "seen".into(), position, batch_size: 0 };
+        anyhow::Ok(node.watch(request).await?.into_inner())
+    };
+    let decode = |text: &str| anyhow::Ok(FollowPosition::decode(&BASE64_URL_SAFE_NO_PAD.decode(text)?[..])?);
+    let mut ending = client.raw().follow(FollowRequest { until_now: true, ..Default::default() });
+    let mut forged = decode(&ending.next().await?.context("the first message")?.position)?;
+    forged.cursors[0].fence.get_or_insert_default().sequence = 0;
+    forged.cursors[0].clock_ms = u64::MAX / 16;
+    let mut attacker = open(BASE64_URL_SAFE_NO_PAD.encode(forged.encode_to_vec())).await?;
+    // The second message comes once the stream has subscribed to the feed.
+    for _ in 0..2 {
+        attacker.message().await?;
+    }
+    let mut victim = open(String::new()).await?;
+    victim.message().await?;
+    client.increment("seen", 1).await?;
+    let seeing = async {
+        loop {
+            let message = victim.message().await?.context("the stream has ended")?;
+            ensure!(decode(&message.position)?.cursors[0].clock_ms < u64::MAX / 16, "the forged clock has spread");
+            if !message.changes.is_empty() {
+                return Ok(());
+            }
+        }
+    };
+    tokio::time::timeout(PATIENCE, seeing).await.context("the change is missing")??;
     Ok(())
 }

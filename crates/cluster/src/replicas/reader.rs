@@ -215,14 +215,14 @@ impl ReplicaReader {
         Ok(self.ask_replicas(cursor.shard_id, Kind::ReadLog(*cursor)).await?.segment.unwrap_or_default())
     }
 
-    /// Waits for a moment until a replica has applied an entry, which is a cursor's last one or the next. Returns its last applied index.
-    pub async fn await_log(&self, cursor: &LogCursor, index: u64) -> Result<u64, Failure> {
+    /// Waits for a moment until a replica has applied an entry, which is a cursor's last one or the next. Returns that replica's position.
+    pub async fn await_log(&self, cursor: &LogCursor, index: u64) -> Result<LogCursor, Failure> {
         let answer = self.ask_replicas(cursor.shard_id, Kind::AwaitLog(index.saturating_sub(1))).await?;
-        let applied_index = answer.position.unwrap_or_default().index;
-        if applied_index < cursor.index {
+        let applied = LogCursor { shard_id: cursor.shard_id, ..answer.position.unwrap_or_default() };
+        if applied.index < cursor.index {
             self.log_end_after(cursor).await?;
         }
-        Ok(applied_index)
+        Ok(applied)
     }
 
     /// Returns the entries that this node's replica applies from now on, if it has one that follows its leader.

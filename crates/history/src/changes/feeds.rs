@@ -44,8 +44,8 @@ impl Feeds {
         Feeds { reader: reader.clone(), running: Mutex::default() }
     }
 
-    /// Subscribes to a shard's feed, which begins at the cursor if it does not run yet. The cursor must be known to fit the log, and be
-    /// near its end. `branch` is the present one.
+    /// Subscribes to a shard's feed, which begins at the cursor if it does not run yet. The cursor must be a replica's own position,
+    /// never a client's: a forged one would decide what all later subscribers see. `branch` is the present one.
     pub(super) fn subscribe(&self, branch: &str, cursor: &LogCursor, interest: &Interest) -> Option<Subscriber> {
         let mut running = self.running.lock();
         if let Some((its_branch, feed)) = running.get(&cursor.shard_id)
@@ -57,7 +57,7 @@ impl Feeds {
                 return Some(subscriber);
             }
         }
-        let cursor = LogCursor { commands_read: 0, ..*cursor };
+        let cursor = *cursor;
         let feed = ShardFeed::new(cursor);
         running.insert(cursor.shard_id, (branch.to_owned(), Arc::downgrade(&feed)));
         tokio::spawn(Source { reader: self.reader.clone(), cursor, tail: None }.feed(Arc::downgrade(&feed)));
@@ -112,7 +112,7 @@ impl Source {
             }
         }
         tokio::time::sleep(READ_PAUSE).await;
-        match reader.await_log(cursor, cursor.index + 1).await? > cursor.index {
+        match reader.await_log(cursor, cursor.index + 1).await?.index > cursor.index {
             true => reader.read_replicas(cursor).await,
             false => Ok(LogSegment::empty_at(cursor)),
         }

@@ -126,8 +126,8 @@ struct Followed {
 /// Where a shard's next entries are.
 enum Ready {
     Feed,
-    /// Has the last entry that a replica has applied; `None` if that is not the one that was waited for.
-    Log(Result<Option<u64>, Box<Failure>>),
+    /// Has a replica's position; `None` if it has not applied the entry that was waited for.
+    Log(Result<Option<LogCursor>, Box<Failure>>),
 }
 
 impl Subscription {
@@ -248,11 +248,11 @@ impl Subscription {
                 let (reader, cursor, needs_end) =
                     (self.sources.reader.clone(), *cursor, self.until_now && last_index.is_none());
                 Box::pin(async move {
-                    let applied = if needs_end { Ok(index) } else { reader.await_log(&cursor, index).await };
-                    (
-                        shard_id,
-                        Ready::Log(applied.map(|applied| (applied >= index).then_some(applied)).map_err(Box::new)),
-                    )
+                    // A stream that ends by itself needs no feed, and so no position to begin one.
+                    let own = LogCursor { index, ..LogCursor::default() };
+                    let applied = if needs_end { Ok(own) } else { reader.await_log(&cursor, index).await };
+                    let reached = applied.map(|applied| (applied.index >= index).then_some(applied));
+                    (shard_id, Ready::Log(reached.map_err(Box::new)))
                 })
             }
         };
@@ -278,7 +278,7 @@ impl Subscription {
     async fn read_log(
         &mut self,
         shard_id: u32,
-        applied: Result<Option<u64>, Box<Failure>>,
+        applied: Result<Option<LogCursor>, Box<Failure>>,
     ) -> Result<Option<Entries>, Failure> {
         let Some(followed) = self.shards.get_mut(&shard_id) else { return Ok(None) };
         let read = async {
@@ -296,15 +296,16 @@ impl Subscription {
             }
             Err(failure) => tolerate(failure, &mut followed.failing_since).map(|()| None)?,
         };
-        let (mut end, has_subscriber) = (followed.cursor, followed.subscriber.is_some());
+        let has_subscriber = followed.subscriber.is_some();
         let Some((segment, applied)) = read else {
             self.wait_for(shard_id, RETRY_PAUSE);
             return Ok(None);
         };
         self.check_branch()?;
-        if segment.last_index >= applied && !has_subscriber {
-            end.finish(&segment);
-            let subscriber = self.subscribe(&end);
+        self.unpaid +=
+            Duration::from_nanos(READ_BYTE_NS * segment.entries.iter().map(memory_bytes).sum::<usize>() as u64);
+        if segment.last_index >= applied.index && !has_subscriber {
+            let subscriber = self.subscribe(&applied);
             self.shards.entry(shard_id).and_modify(|followed| followed.subscriber = subscriber);
         }
         Ok(Some(segment.into()))
