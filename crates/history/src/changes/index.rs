@@ -1,13 +1,13 @@
 //! Finds the subscribers that an entry concerns, without looking at the others.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 
 use bytes::Bytes;
 use cirrus_engine::tables::{self, UserData};
 use cirrus_proto::internal::v1::Proposal;
 use cirrus_proto::routing::routing_key;
 use cirrus_sql::DatabaseId;
+use hashbrown::HashMap;
 
 /// Where the changes are that a subscriber may want. Its filter then decides about each.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,12 +19,16 @@ pub(super) enum Interest {
     Database(DatabaseId),
 }
 
+/// Only this much of a prefix is indexed. A key needs a lookup for each length that prefixes have, in a task that all users share.
+const INDEXED_BYTES_MAX: usize = 128;
+
 type Ids = BTreeSet<u64>;
 
 #[derive(Default)]
 pub(super) struct SubscriberIndex {
     everything: BTreeMap<(), Ids>,
-    prefixes: BTreeMap<Bytes, Ids>,
+    /// By their lengths.
+    prefixes: BTreeMap<usize, HashMap<Bytes, Ids>>,
     users: BTreeMap<Bytes, Ids>,
     databases: BTreeMap<DatabaseId, Ids>,
 }
@@ -40,7 +44,17 @@ impl SubscriberIndex {
     fn update(&mut self, interest: &Interest, change: impl FnOnce(&mut Ids) -> bool) {
         match interest {
             Interest::Everything => update(&mut self.everything, &(), change),
-            Interest::Prefix(prefix) => update(&mut self.prefixes, prefix, change),
+            Interest::Prefix(prefix) => {
+                let prefix = prefix.slice(..prefix.len().min(INDEXED_BYTES_MAX));
+                let of_length = self.prefixes.entry(prefix.len()).or_default();
+                let ids = of_length.entry(prefix.clone()).or_default();
+                if change(ids) && ids.is_empty() {
+                    of_length.remove(&prefix);
+                }
+                if of_length.is_empty() {
+                    self.prefixes.remove(&prefix.len());
+                }
+            }
             Interest::User(user) => update(&mut self.users, user, change),
             Interest::Database(database) => update(&mut self.databases, database, change),
         }
@@ -63,7 +77,7 @@ impl SubscriberIndex {
         for effect in &proposal.effects {
             match tables::user_data(effect.table()) {
                 Some(UserData::Keys) => {
-                    self.prefixes_of(&effect.key, &mut add);
+                    self.prefixes_of(&effect.key).for_each(&mut add);
                     self.users.get(routing_key(&effect.key)).into_iter().for_each(&mut add);
                 }
                 Some(UserData::Databases) => {
@@ -76,19 +90,9 @@ impl SubscriberIndex {
         groups.into_values().flatten().copied()
     }
 
-    /// Visits the prefixes of a key. They are among the entries before it. An entry that is no prefix tells how short the next one must be.
-    fn prefixes_of<'i>(&'i self, mut key: &[u8], visit: &mut impl FnMut(&'i Ids)) {
-        'seeks: loop {
-            for (prefix, ids) in self.prefixes.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).rev() {
-                if !key.starts_with(prefix) {
-                    key = &key[..key.iter().zip(prefix.iter()).take_while(|(one, other)| one == other).count()];
-                    continue 'seeks;
-                }
-                visit(ids);
-                key = &key[..prefix.len().saturating_sub(1)];
-            }
-            return;
-        }
+    /// Returns the subscribers of the key's prefixes.
+    fn prefixes_of<'i>(&'i self, key: &[u8]) -> impl Iterator<Item = &'i Ids> {
+        self.prefixes.range(..=key.len()).filter_map(|(length, of_length)| of_length.get(&key[..*length]))
     }
 }
 
@@ -127,8 +131,20 @@ mod tests {
                 let wanted: Vec<u64> = wanted.map(|(id, _)| id).collect();
                 assert_eq!(concerned(&index, Table::Data, &[key.clone(), key]), wanted);
             }
-            assert_eq!(index.prefixes.len(), prefixes.len().div_ceil(step as usize));
+            assert_eq!(
+                index.prefixes.values().map(HashMap::len).sum::<usize>(),
+                prefixes.len().div_ceil(step as usize)
+            );
         }
+    }
+
+    #[test]
+    fn prefixes_that_nearly_match_a_key_cause_a_bounded_number_of_lookups() {
+        let (mut index, key) = (SubscriberIndex::default(), Bytes::from("a".repeat(3000)));
+        (0..3000).for_each(|id| index.insert(&Interest::Prefix(format!("{}0", "a".repeat(id)).into()), id as u64));
+        index.insert(&Interest::Prefix(key.clone()), 3000);
+        assert_eq!(index.prefixes.len(), INDEXED_BYTES_MAX);
+        assert_eq!(concerned(&index, Table::Data, &[key]), Vec::from_iter(INDEXED_BYTES_MAX as u64..=3000));
     }
 
     #[test]
