@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_evaluator::{Claim, Evaluators, Running};
@@ -42,6 +43,13 @@ impl Meter {
     pub(crate) async fn measure_future<F: Future>(&self, work: F) -> F::Output {
         let mut work = pin!(work);
         poll_fn(|context| self.measure(|| work.as_mut().poll(context))).await
+    }
+
+    /// Charges processor time that other tasks have spent for the request.
+    pub(crate) fn charge_time(&self, time: Duration) {
+        if !time.is_zero() {
+            self.evaluators.shares().charge_time(self.claim(), time);
+        }
     }
 
     /// Charges the bytes of an answer.

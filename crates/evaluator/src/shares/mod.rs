@@ -310,6 +310,11 @@ impl Shares {
         outcome
     }
 
+    /// Charges processor time that could not be measured on this thread.
+    pub fn charge_time(&self, claim: Claim<'_>, time: Duration) {
+        self.charge(claim, time, true, Instant::now());
+    }
+
     /// Charges the bytes that a request writes, or else those of its answer.
     pub fn charge_bytes(&self, claim: Claim<'_>, bytes: usize, is_written: bool) {
         if bytes >= CHARGED_FROM_BYTES {

@@ -9,13 +9,15 @@
 //!
 //! Small answers are never dropped. The limit on open requests per connection is enough for them.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_proto::{Failure, Reason};
 use metrics::Gauge;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::read_queue::{ReadPermit, ReadQueue};
@@ -31,6 +33,8 @@ pub struct Answers {
     node_bytes_max: usize,
     bytes: AtomicUsize,
     gauge: Gauge,
+    /// By tenant: the connection whose watchers have last exceeded the node's limit.
+    exceeding: Mutex<BTreeMap<u64, Weak<ConnectionAnswers>>>,
 }
 
 /// Counts the bytes of answers that wait on one connection.
@@ -45,7 +49,13 @@ impl Answers {
     /// Creates the limits for each connection and for the node, in bytes.
     pub fn new(connection_bytes_max: usize, node_bytes_max: usize) -> Arc<Answers> {
         let gauge = metrics::gauge!("cirrus_answers_waiting_bytes");
-        Arc::new(Answers { connection_bytes_max, node_bytes_max, bytes: AtomicUsize::new(0), gauge })
+        Arc::new(Answers {
+            connection_bytes_max,
+            node_bytes_max,
+            bytes: AtomicUsize::new(0),
+            gauge,
+            exceeding: Mutex::default(),
+        })
     }
 
     /// Returns the number of waiting bytes on the whole node.
@@ -82,6 +92,17 @@ impl ConnectionAnswers {
     pub(crate) fn is_full(&self) -> bool {
         let bytes = self.bytes();
         bytes > self.answers.connection_bytes_max || (bytes > 0 && self.answers.is_full())
+    }
+
+    /// Whether a tenant's watcher may send a large change. One write reaches the watchers of all connections at once, so only one of the
+    /// tenant's connections at a time may exceed the node's limit.
+    pub(crate) fn has_room_for_change(self: &Arc<Self>, tenant: u64) -> bool {
+        if self.is_full() || !self.answers.is_full() {
+            return !self.is_full();
+        }
+        let mut exceeding = self.answers.exceeding.lock();
+        exceeding.retain(|_, connection| connection.upgrade().is_some_and(|connection| connection.bytes() > 0));
+        exceeding.entry(tenant).or_insert_with(|| Arc::downgrade(self)).as_ptr() == Arc::as_ptr(self)
     }
 
     /// Returns a failure if too many bytes are already waiting, so that an answer of this size must be dropped.
@@ -211,6 +232,18 @@ mod tests {
         assert!(!third.is_full(), "who took everything gets an answer");
         drop((part, second, small));
         assert_eq!((answers.bytes(), one.bytes()), (0, 0));
+    }
+
+    #[test]
+    fn a_tenants_watchers_exceed_the_nodes_limit_on_one_connection_at_a_time() {
+        let answers = Answers::new(100_000, 15_000);
+        let connections = [(); 10].map(|()| connection(&answers));
+        let send = |to: &Arc<ConnectionAnswers>| to.has_room_for_change(1).then(|| answer(to, 10_000));
+        let mut sent: Vec<Bytes> = connections.iter().filter_map(send).collect();
+        assert_eq!(sent.len(), 3);
+        assert!(connection(&answers).has_room_for_change(2), "another tenant does not wait");
+        sent.pop();
+        assert!(connections[9].has_room_for_change(1));
     }
 
     #[tokio::test]

@@ -65,6 +65,9 @@ struct Reader {
 
 impl Reader {
     async fn next(&mut self) -> Result<Option<FollowResponse>, Failure> {
+        let read_time = self.subscription.take_read_time();
+        self.meter.charge_time(read_time);
+        self.uncounted_cpu += read_time;
         while self.uncounted_cpu >= CPU_PER_REQUEST {
             match Box::pin(self.meter.enter(Instant::now() + DEBT_WAIT_MAX)).await {
                 Ok(_) => self.uncounted_cpu = Duration::ZERO,
@@ -167,9 +170,14 @@ impl Watchers {
         &self,
         context: &RequestContext,
         _permit: Permit,
-        request: FollowRequest,
+        mut request: FollowRequest,
         has_databases: bool,
     ) -> Result<Messages<FollowResponse>, Failure> {
+        // These stay for as long as the stream does, and would keep the whole request in memory.
+        let names = [&mut request.prefix, &mut request.user].into_iter();
+        for name in names.chain(request.database.as_mut().map(|database| &mut database.user)) {
+            *name = Bytes::copy_from_slice(name);
+        }
         let (authorizer, caller) = (self.authorizer.clone(), context.caller.clone());
         let FollowRequest { prefix, user, database, .. } = request.clone();
         let watched = Watched { authorizer, caller, prefix, user, database };
@@ -178,7 +186,8 @@ impl Watchers {
         let meter = Meter::new(&self.evaluators, &watched.caller, watched.resource().user().unwrap_or_default());
         drop(meter.enter(context.deadline).await?);
         let answers = context.origin.as_ref().map(|origin| origin.answers.clone());
-        let has_room = Box::new(move || answers.as_ref().is_none_or(|answers| !answers.is_full()));
+        let tenant = context.share.tenant();
+        let has_room = Box::new(move || answers.as_ref().is_none_or(|answers| answers.has_room_for_change(tenant)));
         let opening = meter.measure_future(self.feed.follow(request, has_databases, watched.holder_of(), has_room));
         let opening = tokio::time::timeout(self.opening_timeout, opening);
         let late = |_| Failure::new(Reason::DeadlineExceeded, "the stream's beginning was not found in time");

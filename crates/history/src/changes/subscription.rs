@@ -38,6 +38,11 @@ const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// The interval is this long for each subscription on the node, so that a node sends a few hundred of these reports a second.
 const PROGRESS_INTERVAL_EACH: Duration = Duration::from_millis(3);
 
+/// About the processor time that reading and decoding the log takes, for each byte of its entries in memory.
+const READ_BYTE_NS: u64 = 4;
+/// After this much of it, a message is sent even without changes, so that the stream's user pays before it goes on.
+const UNPAID_MAX: Duration = Duration::from_millis(4);
+
 /// Tells whether the client's connection has room for a large message.
 pub type HasRoom = Box<dyn Fn() -> bool + Send + Sync>;
 
@@ -111,6 +116,7 @@ pub struct Subscription {
     /// Whether the next of these changes is too large to be sent without room.
     needs_room: bool,
     reader: LogReader,
+    unpaid: Duration,
 }
 
 #[derive(Default)]
@@ -155,6 +161,7 @@ impl Subscription {
             sending: None,
             needs_room: false,
             reader: LogReader::new(&sources.cluster, &sources.reader, &sources.archivers),
+            unpaid: Duration::ZERO,
         };
         beginning.cursors.into_iter().for_each(|cursor| subscription.add(cursor, beginning.is_now));
         subscription
@@ -164,6 +171,11 @@ impl Subscription {
     pub fn progress_interval(&self) -> Duration {
         let interval = PROGRESS_INTERVAL_EACH * self.sources.subscriptions.load(Ordering::Relaxed);
         interval.clamp(PROGRESS_INTERVAL_MIN, PROGRESS_INTERVAL_MAX)
+    }
+
+    /// Returns about the processor time that other tasks and nodes have spent on reading the log for this stream since the last call.
+    pub fn take_read_time(&mut self) -> Duration {
+        std::mem::take(&mut self.unpaid)
     }
 
     /// Returns the next message, which has no changes if there were none for [`Self::progress_interval`]. Returns `None` at the end.
@@ -177,7 +189,8 @@ impl Subscription {
         // Streams that were opened together must not report together.
         let reports_at = Instant::now() + self.progress_interval().mul_f32(rand::random_range(0.75..=1.0));
         let mut changes = Vec::new();
-        while changes.is_empty() && Instant::now() < reports_at {
+        let unpaid_max = self.unpaid + UNPAID_MAX;
+        while changes.is_empty() && Instant::now() < reports_at && self.unpaid < unpaid_max {
             if self.needs_room && !(self.has_room)() {
                 tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
