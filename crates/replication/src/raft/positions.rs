@@ -8,9 +8,11 @@ use cirrus_proto::internal::v1::{LogCursor, LoggedProposal};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-/// The distance between two earlier positions, in entries, and their maximum number.
+/// Two earlier positions are at most this many entries or bytes apart, so that even the short log of a quiet shard has several.
 const STEP: u64 = 256;
-const EARLIER_MAX: usize = 512;
+const STEP_BYTES: usize = 128 << 10;
+/// With the default limits, these cover a shard's whole log.
+const EARLIER_MAX: usize = 1024;
 /// If this many batches wait for the subscriber, it misses the next ones, and reads them from the log.
 const BATCHES_MAX: usize = 16;
 
@@ -29,13 +31,15 @@ pub(crate) struct Positions(Mutex<Known>);
 struct Known {
     applied: LogCursor,
     earlier: VecDeque<LogCursor>,
+    /// The size of the proposals after the last of these.
+    later_bytes: usize,
     subscriber: Option<mpsc::Sender<AppliedBatch>>,
 }
 
 impl Positions {
     /// Records the position of a state that was opened or installed.
     pub(crate) fn reset(&self, applied: LogCursor) {
-        *self.0.lock() = Known { applied, earlier: VecDeque::from([applied]), subscriber: None };
+        *self.0.lock() = Known { applied, earlier: VecDeque::from([applied]), ..Known::default() };
     }
 
     /// Passes on all batches after the returned index, until the receiver is closed. Replaces an earlier subscriber.
@@ -49,8 +53,9 @@ impl Positions {
         self.0.lock().subscriber.is_some()
     }
 
-    /// `proposals` are those since the last call; `None` if they were not collected, since there was no subscriber.
-    pub(crate) fn advance(&self, applied: LogCursor, proposals: Option<Vec<LoggedProposal>>) {
+    /// `proposals` are those since the last call; `None` if they were not collected, since there was no subscriber. `bytes` is their
+    /// size in either case.
+    pub(crate) fn advance(&self, applied: LogCursor, bytes: usize, proposals: Option<Vec<LoggedProposal>>) {
         let mut known = self.0.lock();
         let before = std::mem::replace(&mut known.applied, applied);
         known.subscriber.take_if(|subscriber| {
@@ -59,11 +64,10 @@ impl Positions {
                 .try_send(AppliedBatch { after_index, proposals: proposals.unwrap_or_default(), end: applied })
                 .is_err()
         });
-        if known.earlier.back().is_none_or(|last| last.index + STEP <= applied.index) {
-            if known.earlier.len() == EARLIER_MAX {
-                known.earlier.pop_front();
-            }
-            known.earlier.push_back(applied);
+        known.later_bytes += bytes;
+        if known.later_bytes >= STEP_BYTES || known.earlier.back().is_none_or(|last| last.index + STEP <= applied.index)
+        {
+            known.remember();
         }
     }
 
@@ -74,7 +78,46 @@ impl Positions {
 
     /// Returns the first known position at or after an index.
     pub(crate) fn first_from(&self, index: u64) -> LogCursor {
-        let known = self.0.lock();
-        known.earlier.iter().find(|position| position.index >= index).copied().unwrap_or(known.applied)
+        let mut known = self.0.lock();
+        let found = known.earlier.iter().find(|position| position.index >= index).copied();
+        // Otherwise the log's beginning would move on with each entry.
+        found.unwrap_or_else(|| known.remember())
+    }
+}
+
+impl Known {
+    /// Adds the present position to the earlier ones, and returns it.
+    fn remember(&mut self) -> LogCursor {
+        if self.earlier.len() == EARLIER_MAX {
+            self.earlier.pop_front();
+        }
+        self.earlier.push_back(self.applied);
+        self.later_bytes = 0;
+        self.applied
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(entries: u64, entry_bytes: usize) -> Positions {
+        let positions = Positions::default();
+        (1..=entries)
+            .for_each(|index| positions.advance(LogCursor { index, ..LogCursor::default() }, entry_bytes, None));
+        positions
+    }
+
+    #[test]
+    fn a_short_log_of_large_entries_can_be_read_nearly_from_its_beginning() {
+        assert!((170..175).contains(&after(200, 30_000).first_from(170).index));
+    }
+
+    #[test]
+    fn the_beginning_of_a_log_does_not_move_with_its_end() {
+        let positions = after(200, 10);
+        assert_eq!(positions.first_from(190).index, 200);
+        positions.advance(LogCursor { index: 201, ..LogCursor::default() }, 10, None);
+        assert_eq!(positions.first_from(190).index, 200);
     }
 }

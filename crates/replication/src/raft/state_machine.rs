@@ -147,7 +147,7 @@ impl StateMachine {
     /// Writes the batch, and then sends the replies that waited for it.
     async fn commit(&mut self, staged: Staged) -> io::Result<()> {
         self.make_room().await?;
-        let Staged { mut batch, responses, proposals, own_slots, new_shard_head, published, .. } = staged;
+        let Staged { mut batch, responses, proposals, own_slots, new_shard_head, published, bytes } = staged;
         let applied_index = batch.applied.index;
         if proposals > 0 {
             batch.effects.push(pb::Effect {
@@ -168,8 +168,11 @@ impl StateMachine {
             self.flush().await?;
         }
         self.write_back_if_due().await?;
-        self.positions
-            .advance(pb::LogCursor { index: applied_index, fence: Some(self.fence), ..self.position }, published);
+        self.positions.advance(
+            pb::LogCursor { index: applied_index, fence: Some(self.fence), ..self.position },
+            bytes,
+            published,
+        );
         self.applied.set_next(applied_index + 1);
         for (responder, outcome) in responses {
             responder.send(outcome);
