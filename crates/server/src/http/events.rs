@@ -2,15 +2,17 @@
 //! goes on where it was by itself.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::HeaderName;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
+use cirrus_frontend::Messages;
 use cirrus_proto::Failure;
 use cirrus_proto::change_json::change_to_json;
 use cirrus_proto::v1::{Change, WatchRequest, WatchResponse};
-use futures::StreamExt as _;
+use futures::{Stream, StreamExt as _};
 use prost::Message as _;
 
 use super::problem::{self, Problem};
@@ -24,6 +26,7 @@ const HEADERS: [(HeaderName, &str); 3] = [
     (CACHE_CONTROL, "no-cache, no-store, no-transform"),
     (HeaderName::from_static("x-accel-buffering"), "no"),
 ];
+const SILENCE_MAX: Duration = Duration::from_millis(1500);
 /// Larger changes are sent without their values. Each watcher gets its own JSON, which can be six times as large as the bytes.
 const CHANGE_BYTES_MAX: usize = 64 * 1024;
 
@@ -35,14 +38,21 @@ pub(super) async fn watch(mut request: ApiRequest) -> Result<Response, Problem> 
     let position = single(&request.headers, &LAST_EVENT_ID)?.map_or(&first[..], |id| id.as_bytes());
     let operation = WatchRequest { prefix, position: String::from_utf8_lossy(position).into_owned(), batch_size: 1 };
     let messages = request.serve(operation).await?;
-    let events = messages.map(|message| Ok::<_, Infallible>(event(message)));
-    Ok((HEADERS, Body::from_stream(events)).into_response())
+    Ok((HEADERS, Body::from_stream(events(messages).map(Ok::<_, Infallible>))).into_response())
+}
+
+/// Fills the pauses between messages with comments. A node with many watchers tells them their positions only rarely.
+fn events(messages: Messages<WatchResponse>) -> impl Stream<Item = String> {
+    futures::stream::unfold(messages, |mut messages| async move {
+        let next = tokio::time::timeout(SILENCE_MAX, messages.next()).await;
+        Some((event(next.unwrap_or_else(|_| Some(Ok(WatchResponse::default())))?), messages))
+    })
 }
 
 /// An event without data only moves the position. JSON without indentation has no line breaks.
 fn event(message: Result<WatchResponse, Failure>) -> String {
     match message {
-        // A sign of life before the first position is known. An empty id would make a browser forget the position that it has.
+        // A sign of life. An empty id would make a browser forget the position that it has.
         Ok(WatchResponse { changes, position }) if changes.is_empty() && position.is_empty() => ":\n\n".to_owned(),
         Ok(WatchResponse { changes, position }) => {
             let data: String = changes.into_iter().map(|change| format!("data: {}\n", to_json(change))).collect();
@@ -67,6 +77,13 @@ fn to_json(mut change: Change) -> serde_json::Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_without_messages_is_never_silent_for_long() {
+        let began = tokio::time::Instant::now();
+        assert_eq!(events(futures::stream::pending().boxed()).take(2).count().await, 2);
+        assert_eq!(began.elapsed(), 2 * SILENCE_MAX);
+    }
 
     #[test]
     fn a_sign_of_life_never_clears_a_browsers_position() {
