@@ -274,6 +274,8 @@ fn options(config: &StorageConfig, resources: &RocksDbResources) -> Options {
     options.set_arena_block_size(64 << 10);
     options.set_avoid_unnecessary_blocking_io(true);
     options.set_bottommost_compression_type(DBCompressionType::Zstd);
+    // At its default level of 3, Zstandard took two fifths of the compactions' time. The first argument is only for zlib.
+    options.set_bottommost_compression_options(-14, 1, 0, 0, true);
     options
 }
 
@@ -287,6 +289,11 @@ fn column_families(config: &StorageConfig, resources: &RocksDbResources) -> Vec<
             // Filters only speed up lookups of single keys. The expiry table is only scanned, and the other tables without a filter are
             // small.
             resources.set_table_format(&mut options, matches!(*name, "data" | "sessions" | "sql"));
+            if *name == "data" {
+                // In a large state, few keys are in the memtable, and searching it costs a dozen cache misses. This filter has 80 KiB.
+                options.set_memtable_whole_key_filtering(true);
+                options.set_memtable_prefix_bloom_ratio(0.005);
+            }
             if config.compacts_deletions {
                 options.add_compact_on_deletion_collector_factory(4096, 1024, 0.25);
             }
