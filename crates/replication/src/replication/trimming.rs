@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use cirrus_engine::archiving;
 use cirrus_machine::threads;
+use cirrus_proto::SHARDS_MAX;
 use cirrus_storage::NodeLog;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::MissedTickBehavior;
 
 use crate::replication::groups::Groups;
 use crate::shard::Shard;
-use crate::snapshot::quiet::{Activity, Quiet};
+use crate::snapshot::quiet::{Activity, Quiet, reclaim_space};
 use crate::snapshot::retention::{Bounds, LogStatus, Plan};
 use crate::state_view::{MemoryView, StateView};
 use crate::timing::Timing;
@@ -43,6 +44,8 @@ pub(crate) async fn keep_logs_short(groups: Weak<Groups>, log: Weak<NodeLog>, li
     metrics::describe_counter!("cirrus_snapshot_sent_bytes_total", metrics::Unit::Bytes, "Snapshots sent to followers");
     let (mut activities, mut last_record) = (BTreeMap::new(), 0);
     let period = Duration::from_millis(timing.quiet_after_ms);
+    let (to_reclaim, quiet_states) = tokio::sync::mpsc::channel(SHARDS_MAX as usize);
+    tokio::spawn(reclaim_space(quiet_states));
     for round in 0..u64::MAX {
         rounds.tick().await;
         let Some(groups) = groups.upgrade() else { return };
@@ -61,6 +64,10 @@ pub(crate) async fn keep_logs_short(groups: Weak<Groups>, log: Weak<NodeLog>, li
             let activity = activities.entry(shard.id()).or_insert_with(|| Activity::new(log_status.last));
             let quiet =
                 if activity.was_quiet(period, log_status.last, shard.log()) { quiet(shard).await } else { None };
+            if quiet.is_some() {
+                // If the channel is full, the next quiet period tries again.
+                let _ = to_reclaim.try_send(Arc::downgrade(shard.state()));
+            }
             let bounds = quiet.map_or(bounds, |quiet| bounds.when_quiet(quiet.state_bytes, quiet.has_deletions));
             let mut plan = Plan::new(&log_status, &bounds, shard.log());
             if plan.purge_upto.is_some() {

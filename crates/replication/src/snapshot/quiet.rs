@@ -1,9 +1,12 @@
 //! Finds the shards that are hardly written. Flushes and purges follow the amount of writes, so these shards would keep their logs and
 //! their deleted data for good.
 
+use std::sync::Weak;
 use std::time::Duration;
 
+use cirrus_machine::threads;
 use cirrus_storage::ShardState;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::retention::Sizes;
@@ -27,6 +30,22 @@ impl Quiet {
         let is_large = sizes.disk_bytes + sizes.memory_bytes >= STATE_BYTES_MIN;
         let has_deletions = is_large && deletions > 0 && deletions >= sizes.entries_estimate / 10;
         Quiet { state_bytes: sizes.disk_bytes, has_deletions }
+    }
+}
+
+/// Frees the space of deleted values in the states of quiet shards, one after the other, until the channel is closed.
+pub(crate) async fn reclaim_space(mut quiet: mpsc::Receiver<Weak<ShardState>>) {
+    while let Some(state) = quiet.recv().await {
+        while let Some(state) = state.upgrade().filter(|_| !quiet.is_closed()) {
+            match threads::spawn_blocking(move || state.reclaim_space()).await {
+                Ok(Ok(true)) => {}
+                Ok(Ok(false)) | Err(_) => break,
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "the space of deleted values was not freed");
+                    break;
+                }
+            }
+        }
     }
 }
 

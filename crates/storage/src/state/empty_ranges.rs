@@ -16,8 +16,10 @@ use rpds::RedBlackTreeMapSync;
 
 /// A scan notes a range if it has stepped over this many tombstones in a row. That takes about as long as a jump.
 pub(super) const TOMBSTONES_MAX: usize = 32;
-/// Maximum memory for the ranges of one table, in bytes. Beyond it, the older half is forgotten, which only costs time.
+/// Maximum memory for the ranges of one table, in bytes. Beyond it, half of them are forgotten, which only costs time.
 const BYTES_MAX: usize = 128 << 10;
+/// A part of a range that was cut this often is only shortened by further keys, or a thousand new keys would make a thousand ranges.
+const CUTS_MAX: u8 = 6;
 /// Memory that each range takes in addition to its keys.
 const RANGE_BYTES: usize = 160;
 
@@ -36,9 +38,11 @@ struct Range {
     end: Option<Arc<[u8]>>,
     /// The value of `inserted` when a scan last noted it.
     noted: u64,
-    /// Which parts stay if a key is cut out. Only the first cut leaves both, or a thousand new keys would make a thousand ranges.
-    keeps_lower: bool,
-    keeps_upper: bool,
+    /// About how many tombstones it has, or had before it was cut.
+    tombstones: usize,
+    cuts: u8,
+    /// Whether the last cut has left this part above the key. Queues keep growing in one direction, so that side is then kept.
+    is_upper: bool,
 }
 
 impl Range {
@@ -88,7 +92,7 @@ impl EmptyRanges {
     }
 
     /// Notes that no key is in `[start, end)`, and joins the ranges that this one touches.
-    pub(super) fn insert(&mut self, start: &[u8], end: Option<&[u8]>) {
+    pub(super) fn insert(&mut self, start: &[u8], end: Option<&[u8]>, mut tombstones: usize) {
         if !is_before(start, end) {
             return;
         }
@@ -97,18 +101,28 @@ impl EmptyRanges {
             && other.end.as_ref().is_none_or(|other_end| *other_end >= start)
         {
             self.remove(&other_start, &other);
+            tombstones = tombstones.max(other.tombstones);
             (start, end) = (start.min(other_start), end.zip(other.end).map(|(one, other)| one.max(other)));
         }
         self.inserted += 1;
-        self.add(start, Range { end, noted: self.inserted, keeps_lower: true, keeps_upper: true });
-        if self.bytes > BYTES_MAX {
-            let mut all: Vec<_> = self.ranges.iter().map(|(start, range)| (start.clone(), range.clone())).collect();
-            all.sort_by_key(|(_, range)| range.noted);
-            for (start, range) in all {
-                if self.bytes > BYTES_MAX / 2 {
-                    self.remove(&start, &range);
-                }
-            }
+        self.add(start, Range { end, noted: self.inserted, tombstones, cuts: 0, is_upper: false });
+        self.evict();
+    }
+
+    /// Keeps the newest ranges, and those that save the most for their memory. A user's many small ranges cannot push out a large one.
+    fn evict(&mut self) {
+        if self.bytes <= BYTES_MAX {
+            return;
+        }
+        let mut all: Vec<_> = self.ranges.iter().map(|(start, range)| (start.clone(), range.clone())).collect();
+        (self.ranges, self.bytes) = Default::default();
+        all.sort_by_key(|(start, range)| range.tombstones * RANGE_BYTES / range.bytes(start));
+        while let Some((start, range)) = all.pop_if(|_| self.bytes < BYTES_MAX / 4) {
+            self.add(start, range);
+        }
+        all.sort_by_key(|(_, range)| range.noted);
+        while let Some((start, range)) = all.pop_if(|_| self.bytes < BYTES_MAX / 2) {
+            self.add(start, range);
         }
     }
 
@@ -123,12 +137,14 @@ impl EmptyRanges {
             return;
         }
         self.remove(&start, &range);
-        if range.keeps_lower {
-            self.add(start, Range { end: Some(key.into()), keeps_upper: false, ..range });
+        let (keeps_both, cuts) = (range.cuts < CUTS_MAX, range.cuts.saturating_add(1));
+        if keeps_both || !range.is_upper {
+            self.add(start, Range { end: Some(key.into()), cuts, is_upper: false, ..range });
         }
-        if range.keeps_upper {
-            self.add(successor(key).into(), Range { keeps_lower: false, ..range });
+        if keeps_both || range.is_upper {
+            self.add(successor(key).into(), Range { cuts, is_upper: true, ..range });
         }
+        self.evict();
     }
 
     /// Returns the parts of `[start, end)` that may have keys, in order.
@@ -176,7 +192,7 @@ mod tests {
                     is_empty[usize::from(key)] = false;
                     continue;
                 }
-                ranges.insert(&[key], end.map(|end| [end]).as_ref().map(|end| &end[..]));
+                ranges.insert(&[key], end.map(|end| [end]).as_ref().map(|end| &end[..]), 1);
                 for inside in (0..16).filter(|inside| is_in((key, end), *inside)) {
                     is_empty[usize::from(inside)] = true;
                     prop_assert!(!is_read(&ranges, (0, None), inside));
@@ -190,15 +206,17 @@ mod tests {
     }
 
     #[test]
-    fn memory_stays_bounded_and_the_newest_ranges_stay() {
+    fn memory_stays_bounded_and_the_newest_and_largest_ranges_stay() {
         let mut ranges = EmptyRanges::default();
+        ranges.insert(b"queue/0", Some(b"queue/9"), 8192);
         for number in 0..10_000_u32 {
-            ranges.insert(&(2 * number).to_be_bytes(), Some(&(2 * number + 1).to_be_bytes()));
+            ranges.insert(&(2 * number).to_be_bytes(), Some(&(2 * number + 1).to_be_bytes()), 32);
             assert!(ranges.bytes <= BYTES_MAX);
         }
         assert_eq!(ranges.remainder(&19_998_u32.to_be_bytes(), Some(&19_999_u32.to_be_bytes())).count(), 0);
-        ranges.insert(b"", None);
+        assert_eq!(ranges.remainder(b"queue/0", Some(b"queue/9")).count(), 0);
+        ranges.insert(b"", None, 1);
         (0..1000_u32).for_each(|number| ranges.exclude(&number.reverse_bits().to_be_bytes()));
-        assert!(ranges.ranges.size() <= 2);
+        assert!(ranges.ranges.size() <= 1 << CUTS_MAX);
     }
 }

@@ -95,6 +95,11 @@ impl Store for MemoryStore {
         Ok(())
     }
 
+    fn compact(&self, _: &str, _: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+        // A deleted value takes no space here.
+        Ok(None)
+    }
+
     fn snapshot(&self) -> Box<dyn StoreSnapshot + '_> {
         Box::new(Snapshot(self.newest.read().clone()))
     }

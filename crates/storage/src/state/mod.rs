@@ -18,6 +18,7 @@
 //! | `tables` | the names of the tables |
 //! | `store` | where the tables are: in RocksDB (`rocksdb_store`) or in memory (`memory_store`) |
 //! | `read` | lookups, scans and snapshots |
+//! | `garbage` | frees the space of large deleted values |
 //! | `scan` | merges the buffer with a table, and jumps over the `empty_ranges` that deletions have left |
 //! | `hash` | a hash of the whole state, for comparing replicas |
 //! | `checkpoint` | making, checking, listing and deleting checkpoints |
@@ -27,6 +28,7 @@
 mod backend;
 mod checkpoint;
 mod empty_ranges;
+mod garbage;
 mod generation;
 mod hash;
 mod memory_store;
@@ -113,6 +115,7 @@ struct Live {
     flushed_bytes: AtomicU64,
     /// Number of deletions since the last [`ShardState::flush`].
     deletions: AtomicU64,
+    garbage: garbage::Garbage,
     /// This must be declared after `store`, so that the directory of a replaced state is only removed after RocksDB has closed it.
     directory: Directory,
 }
@@ -128,6 +131,7 @@ impl Live {
             applied_bytes: AtomicU64::new(0),
             flushed_bytes: AtomicU64::new(0),
             deletions: AtomicU64::new(0),
+            garbage: Default::default(),
             directory: Directory::new(resources.disk().clone(), directory),
         })
     }
@@ -137,6 +141,9 @@ impl Live {
     fn write_back(&self) -> Result<(), StorageError> {
         self.recent.write_back(|buffer| {
             let started = Instant::now();
+            if let Err(error) = self.garbage.estimate(buffer, &*self.store) {
+                tracing::warn!(%error, "the size of deleted values is unknown");
+            }
             let bytes = self.store.write(buffer)?;
             metrics::histogram!("cirrus_state_write_back_seconds").record(started.elapsed());
             metrics::counter!("cirrus_state_write_back_bytes_total").increment(bytes);
@@ -286,6 +293,17 @@ impl ShardState {
     /// Returns the number of deletions since the last [`Self::flush`]. A deletion frees its space only after a flush and a compaction.
     pub fn unflushed_deletions(&self) -> u64 {
         self.live().deletions.load(Ordering::Relaxed)
+    }
+
+    /// If a tenth of the state's space belongs to deleted values, frees a part of it, which takes about a second. Returns whether this
+    /// should be called again.
+    ///
+    /// # Errors
+    /// `Failed`.
+    pub fn reclaim_space(&self) -> Result<bool, StorageError> {
+        let live = self.live();
+        live.write_back()?;
+        live.garbage.collect(&*live.store)
     }
 
     /// Creates a checkpoint in `directory`, which must not exist yet. It contains at least everything that has been applied so far.

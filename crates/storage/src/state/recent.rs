@@ -95,10 +95,14 @@ impl Buffer {
         self.changes[table as usize].by_key.len()
     }
 
+    /// Returns all changes to a table, in the random order of their hashes.
+    pub(super) fn unordered(&self, table: Table) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+        self.changes[table as usize].by_key.iter().map(|(key, change)| (key.as_ref(), change.as_deref()))
+    }
+
     /// Returns all changes to a table, sorted by key.
     pub(super) fn sorted(&self, table: Table) -> Vec<(&[u8], Option<&[u8]>)> {
-        let changes = &self.changes[table as usize].by_key;
-        let mut sorted: Vec<_> = changes.iter().map(|(key, change)| (key.as_ref(), change.as_deref())).collect();
+        let mut sorted: Vec<_> = self.unordered(table).collect();
         sorted.sort_unstable_by_key(|(key, _)| *key);
         sorted
     }
@@ -185,7 +189,7 @@ impl Recent {
     }
 
     /// Remembers a range in which a scan that began in `epoch` has found only tombstones, either in RocksDB or altogether.
-    pub(super) fn note_empty(&self, table: Table, epoch: u64, start: &[u8], end: Option<&[u8]>) {
+    pub(super) fn note_empty(&self, table: Table, epoch: u64, start: &[u8], end: Option<&[u8]>, tombstones: usize) {
         let mut buffers = self.buffers.write();
         // Within an epoch, the buffers have every value that the scan has not seen.
         if buffers.epoch != epoch {
@@ -199,10 +203,10 @@ impl Recent {
         }
         let ranges = &mut buffers.empty_ranges[table as usize];
         match stored.iter().min().zip(stored.iter().max()) {
-            None => ranges.insert(start, end),
+            None => ranges.insert(start, end, tombstones),
             Some((first, last)) => {
-                ranges.insert(start, Some(first));
-                ranges.insert(&successor(last), end);
+                ranges.insert(start, Some(first), tombstones);
+                ranges.insert(&successor(last), end, tombstones);
             }
         }
     }
@@ -362,10 +366,10 @@ mod tests {
             table.empty_ranges.remainder(b"a", Some(b"z")).map(|(start, _)| start.to_vec()).collect::<Vec<_>>()
         };
         add(&recent, 1, |buffer| buffer.set(Table::Data, b"k", Some(b"")));
-        recent.note_empty(Table::Data, 0, b"a", Some(b"z"));
+        recent.note_empty(Table::Data, 0, b"a", Some(b"z"), 1);
         assert_eq!(to_read(), [b"k"]);
         recent.write_back(|_| Ok(())).unwrap();
-        recent.note_empty(Table::Data, 0, b"a", Some(b"z"));
+        recent.note_empty(Table::Data, 0, b"a", Some(b"z"), 1);
         assert_eq!(to_read(), [b"k"], "the value has left the buffers");
     }
 

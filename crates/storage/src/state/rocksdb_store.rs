@@ -12,7 +12,7 @@ use rocksdb::{
     ReadOptions, ReadTier, WriteBatch, WriteOptions,
 };
 
-use super::empty_ranges::{TOMBSTONES_MAX, set_to_successor};
+use super::empty_ranges::{TOMBSTONES_MAX, set_to_successor, successor};
 use super::recent::Buffer;
 use super::store::{InMemory, Store, StoreScan, StoreSnapshot, applied};
 use super::tables::{APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, NEWER, TABLES, table_name};
@@ -24,6 +24,9 @@ use cirrus_machine::SystemDisk;
 
 /// The extension of RocksDB's write-ahead log files.
 pub(super) const LOG: &str = "log";
+
+/// After giving up among tombstones, a scan steps over this many times as many.
+const TOMBSTONES_STEP: usize = 16;
 
 pub(super) struct RocksDbStore(DB);
 
@@ -129,6 +132,17 @@ impl Store for RocksDbStore {
         self.0.flush_cfs_opt(&references, &FlushOptions::default()).map_err(StorageError::rocksdb("flush the state"))
     }
 
+    fn compact(&self, table: &str, start: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+        let mut files = self.0.live_files().map_err(StorageError::rocksdb("list the state's files"))?;
+        files.retain(|file| file.column_family_name == table);
+        let deepest = files.iter().map(|file| file.level).max();
+        let ends = files.into_iter().filter(|file| Some(file.level) == deepest).filter_map(|file| file.end_key);
+        let end = ends.filter(|end| &end[..] >= start).min();
+        // This reports no errors. After one, RocksDB logs it and refuses the next write.
+        self.0.compact_range_cf(column_family(&self.0, table)?, Some(start), end.as_ref());
+        Ok(end.map(|end| successor(&end)))
+    }
+
     fn snapshot(&self) -> Box<dyn StoreSnapshot + '_> {
         Box::new(Snapshot { db: &self.0, snapshot: self.0.snapshot() })
     }
@@ -165,10 +179,10 @@ impl StoreSnapshot for Snapshot<'_> {
 
     fn scan(&self, scan: &StoreScan<'_>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
         let table = column_family(self.db, scan.table)?;
-        let seek = |start: &[u8], skipped_max: Option<usize>| {
+        let seek = |start: &[u8], skipped_max: usize| {
             let mut options = self.options();
             options.fill_cache(scan.fills_cache);
-            options.set_max_skippable_internal_keys(skipped_max.unwrap_or(0) as u64);
+            options.set_max_skippable_internal_keys(skipped_max as u64);
             if let Some(end) = scan.end {
                 // Set a bound instead of checking keys in the loop, so that RocksDB does not step over tombstones after the bound.
                 options.set_iterate_upper_bound(end);
@@ -177,21 +191,23 @@ impl StoreSnapshot for Snapshot<'_> {
             iterator.seek(start);
             iterator
         };
-        // RocksDB tells of tombstones only by giving up among them. The scan then goes on after the last key that it has visited.
-        let mut unseen = scan.start.to_vec();
-        let cautious = visit_all(seek(scan.start, Some(TOMBSTONES_MAX)), &mut |key, value| {
-            set_to_successor(&mut unseen, key);
-            visit(key, value)
-        });
-        let scanned = match cautious {
-            Err(error) if error.kind() == ErrorKind::Incomplete => {
-                let iterator = seek(&unseen, None);
-                if iterator.status().is_ok() {
-                    (scan.note_empty)(&unseen, iterator.key().or(scan.end));
-                }
-                visit_all(iterator, visit)
+        // RocksDB tells of tombstones only by giving up among them. The scan then goes on after the last key that it has visited, and
+        // gives up later each time, which shows roughly how many there are.
+        let (mut unseen, mut passed) = (scan.start.to_vec(), 0);
+        let scanned = loop {
+            let skipped_max = TOMBSTONES_MAX.max(passed * TOMBSTONES_STEP);
+            let iterator = seek(&unseen, skipped_max);
+            if passed > 0 && iterator.status().is_ok() {
+                (scan.note_empty)(&unseen, iterator.key().or(scan.end), passed);
             }
-            other => other,
+            let scanned = visit_all(iterator, &mut |key, value| {
+                set_to_successor(&mut unseen, key);
+                visit(key, value)
+            });
+            match scanned {
+                Err(error) if error.kind() == ErrorKind::Incomplete => passed = skipped_max,
+                ended => break ended,
+            }
         };
         scanned.map_err(StorageError::rocksdb("scan the state"))
     }

@@ -27,16 +27,17 @@ impl TableScan<'_> {
     /// Visits the pairs with `start <= key < end`, until `visit` returns `Break`.
     pub(super) fn run(&self, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), StorageError> {
         let table = table_name(self.table)?;
-        let note_empty = |start: &[u8], end: Option<&[u8]>| {
-            self.recent.note_empty(self.table, self.buffered.epoch, start, end);
+        let note_empty = |start: &[u8], end: Option<&[u8]>, tombstones| {
+            self.recent.note_empty(self.table, self.buffered.epoch, start, end, tombstones);
         };
+        let (first, last) = (start, end);
         for (start, end) in self.buffered.empty_ranges.remainder(start, end) {
             // The buffers' tombstones since the last visited key, and the first key after that one.
             let (tombstones, mut unseen, mut flow) = (Cell::new(0), start.to_vec(), ControlFlow::Continue(()));
             let scan = StoreScan { table, start, end, fills_cache: self.fills_cache, note_empty: &note_empty };
             self.merge(&self.buffered.layers, &scan, &tombstones, &mut |key, value| {
-                if tombstones.take() >= TOMBSTONES_MAX {
-                    note_empty(&unseen, Some(key));
+                if let many @ TOMBSTONES_MAX.. = tombstones.take() {
+                    note_empty(&unseen, Some(key), many);
                 }
                 set_to_successor(&mut unseen, key);
                 flow = visit(key, value);
@@ -45,8 +46,10 @@ impl TableScan<'_> {
             if flow.is_break() {
                 break;
             }
-            if tombstones.get() >= TOMBSTONES_MAX {
-                note_empty(&unseen, end);
+            // A key that has cut a range is gone again, so the parts can be joined.
+            let is_empty_gap = unseen == start && end != last && start != first;
+            if tombstones.get() >= TOMBSTONES_MAX || is_empty_gap {
+                note_empty(&unseen, end, tombstones.get());
             }
         }
         Ok(())

@@ -31,6 +31,9 @@ pub(super) trait Store: Send + Sync {
     /// Writes all tables to disk.
     fn flush(&self) -> Result<(), StorageError>;
 
+    /// Frees the space of deleted values in a table, from `start` on, for about one file. Returns where the rest of the table begins.
+    fn compact(&self, table: &str, start: &[u8]) -> Result<Option<Vec<u8>>, StorageError>;
+
     /// Returns a consistent snapshot.
     fn snapshot(&self) -> Box<dyn StoreSnapshot + '_>;
 
@@ -58,8 +61,8 @@ pub(super) trait StoreSnapshot: Send + Sync {
     fn scan(&self, scan: &StoreScan<'_>, visit: &mut Visit<'_>) -> Result<(), StorageError>;
 }
 
-/// Takes a range's first key, and the first key after it.
-pub(super) type NoteRange<'s> = dyn Fn(&[u8], Option<&[u8]>) + 's;
+/// Takes a range's first key, the first key after it, and how many tombstones it has at least.
+pub(super) type NoteRange<'s> = dyn Fn(&[u8], Option<&[u8]>, usize) + 's;
 
 /// A scan of the keys with `start <= key < end`. The range is not empty.
 pub(super) struct StoreScan<'s> {

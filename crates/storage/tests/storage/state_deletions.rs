@@ -56,6 +56,26 @@ fn the_first_job_of_a_queue_is_found_without_stepping_over_the_earlier_ones() {
     }
 }
 
+#[test]
+fn urgent_jobs_do_not_bring_back_the_cost_of_earlier_deletions() {
+    let directory = scratch();
+    let state = ShardState::open(directory.path(), &resources()).unwrap();
+    state.apply(&batch(1, (1000..11_000).map(|number| delete(Table::Data, key(number))).collect())).unwrap();
+    state.write_back().unwrap();
+    let scan = || assert_eq!(first(1, |visit| state.scan(Table::Data, b"", None, visit)), []);
+    scan();
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let mut counts = PerfContext::default();
+    counts.reset();
+    for round in 0..100 {
+        let (jobs, index) = ([key(20_000 + round), key(round)], 2 * u64::from(round) + 2);
+        state.apply(&batch(index, jobs.iter().map(|job| put(Table::Data, job.clone(), "")).collect())).unwrap();
+        state.apply(&batch(index + 1, jobs.iter().map(|job| delete(Table::Data, job.clone())).collect())).unwrap();
+        scan();
+    }
+    assert!(counts.metric(PerfMetric::InternalDeleteSkippedCount) < 10_000);
+}
+
 #[derive(Clone, Debug)]
 enum Step {
     Put(Range<u32>),
@@ -131,4 +151,26 @@ fn flushed_deletions_free_their_space_without_further_writes() {
     state.flush().unwrap();
     assert_eq!(state.unflushed_deletions(), 0);
     eventually(|| state.statistics().disk_bytes < before / 10);
+}
+
+#[test]
+fn a_few_large_values_free_their_space_among_many_small_ones() {
+    for replacement in [None, Some("x")] {
+        let directory = scratch();
+        let state = ShardState::open(directory.path(), &resources()).unwrap();
+        let large = |number: u32| {
+            (0..50_000).flat_map(|word| crc32c::crc32c(&key(number << 16 | word)).to_le_bytes()).collect::<Vec<_>>()
+        };
+        let value = |number| if number % 400 == 0 { large(number) } else { Vec::new() };
+        state.apply(&batch(1, (0..4000).map(|number| put(Table::Data, key(number), value(number))).collect())).unwrap();
+        state.flush().unwrap();
+        let before = state.statistics().disk_bytes;
+        assert!(!state.reclaim_space().unwrap(), "nothing was deleted");
+        let change =
+            |at| replacement.map_or_else(|| delete(Table::Data, key(at)), |new| put(Table::Data, key(at), new));
+        state.apply(&batch(2, (0..4000).step_by(400).map(change).collect())).unwrap();
+        while state.reclaim_space().unwrap() {}
+        assert!(state.statistics().disk_bytes < before / 10, "{replacement:?}");
+        assert_eq!(state.get(Table::Data, &key(1)).unwrap().unwrap(), "");
+    }
 }
