@@ -27,6 +27,8 @@ const FURTHER_MAX: u32 = 24;
 const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 /// Each proposal has a cost of its own on all replicas, so further ones leave at least this far apart.
 const INTERVAL_MIN: Duration = Duration::from_millis(2);
+/// A shorter round trip may be nothing but the time for which a ping waits on a busy node. Further proposals would make that worse.
+const DISTANT_FROM: Duration = Duration::from_millis(5);
 const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// When the next proposal may leave.
@@ -90,7 +92,7 @@ impl Window {
 /// Returns how long after the last proposal a further one may leave; `None` if the window is full.
 fn interval(round_trip: Duration, in_flight: usize) -> Option<Duration> {
     let further = (round_trip.as_micros() / INTERVAL_MIN.as_micros()).min(FURTHER_MAX.into()) as u32;
-    (further > 0 && in_flight < IN_FLIGHT_MIN + further as usize).then(|| round_trip / further)
+    (round_trip >= DISTANT_FROM && in_flight < IN_FLIGHT_MIN + further as usize).then(|| round_trip / further)
 }
 
 #[cfg(test)]
@@ -102,7 +104,7 @@ mod tests {
         let of = |round_trip_ms, in_flight| {
             interval(Duration::from_millis(round_trip_ms), in_flight).map(|gap| gap.as_millis())
         };
-        assert_eq!([of(0, 1), of(0, 2), of(1, 2)], [None; 3]);
+        assert_eq!([of(0, 1), of(0, 2), of(4, 2)], [None; 3]);
         assert_eq!(of(20, 1), Some(2), "between distant nodes, a small batch does not wait for a round trip");
         assert_eq!([of(20, 2), of(20, 11), of(20, 12)], [Some(2), Some(2), None]);
         assert_eq!([of(240, 25), of(240, 26)], [Some(10), None]);

@@ -29,11 +29,11 @@ pub(crate) struct Outbox(mpsc::Sender<pb::LinkFrame>);
 #[derive(Debug)]
 pub(crate) struct Closed;
 
-/// Whether a frame may wait for the next message.
+/// Whether a frame may wait for the next message. A ping may not, since it measures the distance to its node.
 fn rides(frame: &pb::LinkFrame) -> bool {
     match &frame.body {
         Some(Body::Append(append)) => append.silent,
-        Some(Body::Heartbeat(_) | Body::HeartbeatResponse(_) | Body::Ping(_)) => true,
+        Some(Body::Heartbeat(_) | Body::HeartbeatResponse(_)) => true,
         _ => false,
     }
 }
@@ -180,6 +180,14 @@ mod tests {
         outbox.send(riding(4)).await.unwrap();
         assert_eq!(calls(&messages.next().await.unwrap()), [3, 4]);
         assert!(before.elapsed() >= RIDE_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_ping_leaves_at_once_so_that_a_near_node_does_not_look_distant() {
+        let ((outbox, messages), before) = (outbox(), Instant::now());
+        outbox.try_send(pb::LinkFrame { body: Some(Body::Ping(pb::Ping::default())), ..frame(1) });
+        assert_eq!(calls(&Box::pin(messages).next().await.unwrap()), [1]);
+        assert_eq!(before.elapsed(), Duration::ZERO);
     }
 
     #[tokio::test]
