@@ -22,6 +22,7 @@ mod library_directory;
 mod library_tests;
 mod moments;
 mod output;
+mod retry;
 mod scheduling;
 mod schema_directory;
 mod sqlite_file;

@@ -347,7 +347,7 @@ impl ClusterView {
             && catalog::cluster(&shard.view())?.is_some_and(|cluster| cluster.closed)
         {
             let text = "this cluster was created by `serve` without --node-id, and nobody can join it. Create one that can grow, \
-                        with --node-id 1 --expect 1 and an empty directory. `cirrus scan -o json | cirrus import json -` copies keys to it";
+                        with --node-id, --join and `cirrus cluster init`. `cirrus scan -o json | cirrus import json -` copies keys to it";
             return Err(Failure::new(Reason::NodeConflict, text));
         }
         Ok(())

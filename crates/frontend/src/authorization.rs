@@ -73,7 +73,8 @@ impl Authorizer {
                 checked => checked.map(|()| looked(Action::Read)),
             },
             Need::RightOrFirstAdministrator(_)
-                if self.state.awaits_finalization() && is_first_administrator(caller) =>
+                if (self.cluster.info().is_none() || self.state.awaits_finalization())
+                    && is_first_administrator(caller) =>
             {
                 Ok(())
             }

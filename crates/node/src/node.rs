@@ -238,7 +238,7 @@ impl ClusterNode {
         &self.verifier
     }
 
-    /// Returns the part that answers other nodes' greetings.
+    /// Returns the part that creates a cluster, and answers other nodes' greetings.
     #[inline]
     pub fn membership(&self) -> &Arc<Membership> {
         &self.membership

@@ -53,8 +53,8 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
         return Err(Failure::invalid_field(
             "join",
             format!(
-                "{} holds no data yet. To create a cluster, start each of its N nodes with --expect N and --join with the \
-                     addresses of all (for one node that others may join later, --expect 1); to join one, name some of its nodes with --join",
+                "{} holds no data yet. To join a cluster, name some of its nodes with --join. To create one, name all its first nodes, \
+                 including this one, and then run `cirrus cluster init`",
                 config.data_dir.display()
             ),
         ));

@@ -72,8 +72,8 @@ impl CertifiedCluster for SecurityConfig {
         let Some(own) = tls.certificate() else { return Ok(None) };
         // A node that has lost its disk would otherwise create a second cluster with the same id.
         if own.authority > 0 && tls.files().authority().map_err(Failure::internal)?.is_none() {
-            let text = "this node's certificate belongs to a cluster that was created before. To return to it, name its nodes with --join \
-                        and leave out --expect. A new cluster needs new certificates: `cirrus cert init`";
+            let text = "this node's certificate belongs to a cluster that was created before. To return to it, name its nodes with --join, \
+                        and wait until one of them is back. A new cluster needs new certificates: `cirrus cert init`";
             return Err(Failure::new(Reason::NodeConflict, text));
         }
         Ok(own.cluster_id().map(str::to_owned))

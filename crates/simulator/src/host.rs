@@ -91,6 +91,8 @@ pub(crate) struct Settings {
     pub(crate) nodes: usize,
     /// Whether the cluster begins with one of its nodes, and an operator adds and removes nodes.
     pub(crate) resizes: bool,
+    /// Whether the nodes wait for an operator's request to create the cluster.
+    pub(crate) awaits_init: bool,
     pub(crate) replace_after_seconds: u64,
     pub(crate) shards: u32,
     /// How many shards an operator splits while the faults go on.
@@ -121,6 +123,7 @@ impl Settings {
         Settings {
             nodes: 3,
             resizes: false,
+            awaits_init: false,
             replace_after_seconds: 0,
             shards: 3,
             splits: 0,
@@ -146,6 +149,7 @@ impl Settings {
         Settings {
             nodes: if resizes { 5 } else { dice.one_of(&[1, 3, 3, 3, 3, 3, 5]) },
             resizes,
+            awaits_init: seed % 3 == 1,
             replace_after_seconds: dice.one_of(&[5, 20]),
             shards: dice.within(1..=2) as u32 + u32::from(resizes),
             splits: if seed.is_multiple_of(2) { Dice::new(seed, "splits").within(1..=3) as u32 } else { 0 },
@@ -344,7 +348,7 @@ impl NodeHost {
             http_listen: format!("node-{}:7180", self.id),
             data_dir: PathBuf::from(DATA_DIR),
             join: (1..=self.settings.nodes).map(address).collect(),
-            expect: self.settings.nodes as u32,
+            expect: if self.settings.awaits_init { 0 } else { self.settings.nodes as u32 },
             shards: self.settings.shards,
             ..ServerConfig::default()
         };

@@ -1,4 +1,4 @@
-//! The operator, who grows a cluster from one node to three and five, and shrinks it to four and three, while the faults go on.
+//! The operator, who creates a cluster, or grows it from one node to three and five and shrinks it again while the faults go on.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -6,13 +6,26 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Client;
-use cirrus_proto::v1::{DrainNodeRequest, NodeState, RemoveNodeRequest};
+use cirrus_proto::v1::{DrainNodeRequest, InitClusterRequest, NodeState, RemoveNodeRequest};
 use cirrus_tests::placement::check_replicated;
+use cirrus_tests::wait::within;
 use rand::seq::IndexedRandom as _;
 
-use crate::progress::Progress;
+use crate::progress::{PATIENCE, Progress};
 
 const PAUSE: Duration = Duration::from_secs(1);
+
+/// Creates the cluster with three requests at once, which go to different nodes. Only one cluster may come of that.
+pub(crate) async fn init(client: &Client) -> Result<()> {
+    let request = || {
+        within(PATIENCE, "the cluster is created", async || {
+            Ok(client.admin().init_cluster(InitClusterRequest::default()).await?.cluster_id)
+        })
+    };
+    let (first, second, third) = tokio::try_join!(request(), request(), request())?;
+    ensure!(first == second && second == third, "the requests created clusters {first}, {second} and {third}");
+    Ok(())
+}
 
 pub(crate) async fn resize(client: Client, progress: Arc<Progress>) {
     let operator = Operator { client, progress };

@@ -43,6 +43,9 @@ pub(crate) async fn run(config: ClientConfig, site: Site) {
 async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
     let Site { settings, progress, .. } = site;
     let client = within(PATIENCE, "a client connects", async || Ok(Client::connect(config.clone()).await?)).await?;
+    if settings.awaits_init {
+        operator::init(&client).await?;
+    }
     let upload = async |name: &str, source: &str| {
         within(PATIENCE, "a library is uploaded", async || {
             Ok(client.admin().upload_library(name.to_owned(), source.to_owned()).await?)

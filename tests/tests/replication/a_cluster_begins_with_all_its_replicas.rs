@@ -41,5 +41,5 @@ fn a_node_without_data_founds_no_cluster_by_accident() {
         .output()
         .unwrap();
     let says = String::from_utf8_lossy(&serve.stderr);
-    assert!(!serve.status.success() && says.contains("--expect") && says.contains("--join"), "{says}");
+    assert!(!serve.status.success() && says.contains("cluster init") && says.contains("--join"), "{says}");
 }

@@ -4,6 +4,17 @@ use clap::{ArgGroup, Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
+    /// Create a cluster from nodes that were started with --join, and wait until they are ready.
+    ///
+    /// If one of the nodes belongs to a cluster, this changes nothing. Do not run it for nodes that have only lost their disks.
+    Init {
+        /// The nodes that hold the first replicas, besides the one that gets the request. [default: those in that node's --join]
+        #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,…")]
+        founders: Vec<String>,
+        /// How long to wait for the nodes.
+        #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = crate::moments::parse_duration)]
+        wait: u64,
+    },
     /// Print the command line for a new node, and wait until it has joined and received its share of the data.
     Add(AddArgs),
     /// Move all leaders and replicas off a node, and say when it is safe to stop.

@@ -31,6 +31,11 @@ impl Admin<'_> {
         }
     }
 
+    /// Creates a cluster from nodes that wait for one. Changes nothing if it exists.
+    pub async fn init_cluster(self, request: v1::InitClusterRequest) -> Result<v1::InitClusterResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
     /// Reserves an id for a new node.
     pub async fn add_node(self, request: v1::AddNodeRequest) -> Result<v1::AddNodeResponse, ClientError> {
         self.raw.send(request).await

@@ -6,25 +6,25 @@
 //! | belongs to none | no `--node-id` | creates a one-node cluster that no other node can join |
 //! | belongs to none | `--expect 1` | creates a one-node cluster that other nodes can join |
 //! | belongs to none | `--expect N --join A,…` | joins the cluster of those nodes, or creates one with them after all N have answered |
-//! | belongs to none | `--join A,…` | joins the cluster of those nodes |
+//! | belongs to none | `--join A,…` | joins the cluster of those nodes, or waits until an operator creates it (`init`) |
 //!
-//! The same command line can therefore be used for a node's first start, for every restart, and for the start after it has lost its disk.
+//! The last command line serves for a node's first start, for every restart, and for the start after any nodes have lost their disks.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_evaluator::catalog;
-use cirrus_proto::internal::v1::{GreetRequest, GreetResponse, JoinRequest, JoinResponse, NodeIdentity};
+use cirrus_proto::internal::v1::{GreetRequest, JoinRequest, JoinResponse, NodeIdentity};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, counted, feature_level};
 use cirrus_replication::Node;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
 use super::Membership;
+use super::discovery::Discovery;
 use super::founding::OPENED_AT_ONCE;
-use super::registrar::{COMMAND_TIMEOUT, GREET_TIMEOUT, HOLDER_ANSWERS, TAKEN_ID, greeted};
+use super::registrar::{COMMAND_TIMEOUT, GREET_TIMEOUT, HOLDER_ANSWERS, TAKEN_ID};
 use crate::tasks::{Cadence, Next, Task};
 
 /// How long a node keeps trying to join while its id seems to be in use. The id may belong to an earlier process of this node: after that
@@ -50,6 +50,11 @@ impl Membership {
             self.complete(founding);
         }
         tracing::info!(cluster = identity.cluster_id, starts = self.replication.node().starts, "resumed");
+        if self.config.expected_nodes > 1 && !self.config.needs_tls {
+            tracing::warn!(
+                "if all nodes lose their disks, --expect lets them create a second, empty cluster: leave it out"
+            );
+        }
         self.tasks.start(Registering(self.clone()));
         Ok(())
     }
@@ -81,46 +86,22 @@ impl Membership {
     async fn attempt(self: &Arc<Self>) -> Result<(), Failure> {
         let (config, own) = (&self.config, self.replication.node());
         if config.join.is_empty() {
-            return self.found(vec![own.clone()], config.closed, self.founding_level()).await;
+            return self.adopt(self.founding(vec![own.clone()], config.closed, self.founding_level())?).await;
         }
         let request = GreetRequest {
             from: Some(self.replication.greeting()),
             expected_nodes: config.expected_nodes,
             founding: None,
         };
-        let asked = config.join.iter().map(|address| {
-            let request = request.clone();
-            async move { (address.as_str(), self.peers.greet(address, request, GREET_TIMEOUT).await) }
-        });
-        let answers = futures::future::join_all(asked).await;
-        let encrypts = config.encrypts;
-        if let Some((address, _)) =
-            answers.iter().find(|(_, answer)| answer.as_ref().is_ok_and(|answer| answer.encrypts != encrypts))
-        {
-            let text = format!(
-                "only one of this node and the node at {address} has the section [encryption]: all nodes need it, or none"
-            );
-            return Err(Failure::new(Reason::NodeConflict, text));
-        }
-        let clusters: BTreeSet<&str> =
-            answers.iter().filter_map(|(_, answer)| cluster_of(answer.as_ref().ok()?)).collect();
-        match (clusters.first(), clusters.len()) {
-            (None, _) => self.found_with(&answers).await,
-            (Some(_), 1) => {
-                let members = answers
-                    .iter()
-                    .filter(|(_, answer)| answer.as_ref().is_ok_and(|answer| cluster_of(answer).is_some()));
-                let joined = self.ask_to_join(members.map(|(address, _)| *address)).await?;
-                self.joined_cluster(joined).await
-            }
-            _ => {
-                Err(Failure::new(Reason::NodeConflict, format!("--join names nodes of several clusters: {clusters:?}")))
-            }
+        let found = Discovery::ask(&self.peers, &config.join, request).await;
+        match found.cluster_id(config.encrypts)? {
+            None => self.found_with(&found).await,
+            Some(_) => self.joined_cluster(self.ask_to_join(found.members()).await?).await,
         }
     }
 
     /// Returns the highest feature level at which this node creates a cluster.
-    fn founding_level(&self) -> u32 {
+    pub(super) fn founding_level(&self) -> u32 {
         // Roles and key rings need the layout's level. The versions before it have neither, so a lower level would keep no way back open.
         let needed =
             if self.config.needs_tls || self.config.encrypts { feature_level::LAYOUT } else { feature_level::FIRST };
@@ -128,18 +109,14 @@ impl Membership {
     }
 
     /// Creates a cluster with the nodes that answered, if all expected ones did and this node has the lowest id.
-    async fn found_with(self: &Arc<Self>, answers: &[(&str, Result<GreetResponse, Failure>)]) -> Result<(), Failure> {
+    async fn found_with(self: &Arc<Self>, found: &Discovery) -> Result<(), Failure> {
         let (own, expected) = (self.replication.node(), self.config.expected_nodes);
-        let silent: Vec<&str> =
-            answers.iter().filter(|(_, answer)| answer.is_err()).map(|(address, _)| *address).collect();
-        let about_tls = answers
-            .iter()
-            .find_map(|(_, answer)| answer.as_ref().err().filter(|failure| failure.message.contains("TLS")));
-        let hint = about_tls.map(|failure| format!(": {}", failure.message)).unwrap_or_default();
+        let (silent, hint) = (found.silent(), found.tls_hint());
         let waits = |why: String| Err(Failure::new(Reason::NotReady, why));
         if expected == 0 {
             return waits(format!(
-                "none of the nodes that --join names belongs to a cluster ({} do not answer){hint}",
+                "none of the nodes that --join names belongs to a cluster ({} do not answer){hint}. If these nodes never had one, \
+                 `cirrus cluster init` creates it",
                 silent.len()
             ));
         }
@@ -149,34 +126,11 @@ impl Membership {
                 silent.join(", ")
             ));
         }
-        let mut nodes: BTreeMap<u64, Node> = BTreeMap::from([(own.node_id, own.clone())]);
-        for (address, answer) in answers {
-            let Ok(answer) = answer else { continue };
-            let other = greeted(answer.from.clone().unwrap_or_default().node)?;
-            if answer.expected_nodes != expected {
-                let theirs = answer.expected_nodes;
-                return waits(format!(
-                    "node {} at {address} has --expect {theirs}, this one {expected}",
-                    other.node_id
-                ));
-            }
-            if let Some(known) = nodes.get(&other.node_id)
-                && known.incarnation != other.incarnation
-            {
-                return waits(format!(
-                    "the nodes at {} and {address} both have --node-id {}",
-                    known.address, known.node_id
-                ));
-            }
-            if let Some(known) =
-                nodes.values().find(|known| known.address == other.address && known.node_id != other.node_id)
-            {
-                let (a, b) = (known.node_id, other.node_id);
-                return waits(format!("nodes {a} and {b} both have --advertise {}", other.address));
-            }
-            nodes.insert(other.node_id, other);
+        if let Some((address, answer)) = found.answers().find(|(_, answer)| answer.expected_nodes != expected) {
+            return waits(format!("the node at {address} has --expect {}, this one {expected}", answer.expected_nodes));
         }
-        let ids: Vec<u64> = nodes.keys().copied().collect();
+        let nodes = found.nodes(own)?;
+        let ids: Vec<u64> = nodes.iter().map(|node| node.node_id).collect();
         self.found_nodes.lock().clone_from(&ids);
         if nodes.len() != expected as usize {
             return waits(format!(
@@ -185,24 +139,21 @@ impl Membership {
             ));
         }
         // If the nodes did not all find the same set of nodes, they could create two clusters.
-        for (address, answer) in answers {
-            let theirs = answer.as_ref().map_or(&[][..], |answer| &answer.found_node_ids);
-            if !theirs.is_empty() && theirs != ids {
+        for (address, answer) in found.answers() {
+            let theirs = &answer.found_node_ids;
+            if theirs.is_empty() {
+                return waits(format!("waits until the node at {address} has found all others"));
+            }
+            if *theirs != ids {
                 return waits(format!(
                     "the node at {address} found nodes {theirs:?}, this one {ids:?}: --join must name the same"
                 ));
             }
-            if theirs.is_empty() {
-                return waits(format!("waits until the node at {address} has found all others"));
-            }
         }
-        let greetings = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()?.from.as_ref());
-        let level = greetings.map(|greeting| greeting.feature_level_max).fold(self.founding_level(), u32::min);
-        match nodes.keys().next() {
-            Some(first) if *first == own.node_id => self.found(nodes.into_values().collect(), false, level).await,
-            Some(first) => waits(format!("waits for node {first} to create the cluster")),
-            None => Ok(()),
+        if ids[0] != own.node_id {
+            return waits(format!("waits for node {} to create the cluster", ids[0]));
         }
+        self.adopt(self.founding(nodes, false, found.feature_level(self.founding_level()))?).await
     }
 
     /// Asks the nodes, one by one, to register this node. If all fail, a refusal takes precedence over a failure to connect.
@@ -313,9 +264,4 @@ impl Task for Registering {
             None => {}
         }
     }
-}
-
-fn cluster_of(answer: &GreetResponse) -> Option<&str> {
-    let cluster_id = &answer.from.as_ref()?.cluster_id;
-    (!cluster_id.is_empty()).then_some(cluster_id)
 }

@@ -1,6 +1,6 @@
 //! Creates a cluster from nodes that have no data yet.
 //!
-//! The node with the lowest id chooses a random cluster id, and records it with the list of these nodes, the founders ([`Founding`]). The
+//! The node with the lowest id is the first to record the cluster's id with the list of these nodes, the founders ([`Founding`]). The
 //! others store the same record. Each shard thus begins with all its replicas, and even its first write needs a majority of them, so losing
 //! any one node never loses an acknowledged write. Since all nodes start the same groups with the same members, any of them can finish what
 //! another node has begun.
@@ -43,25 +43,16 @@ fn holders(founders: &[Node], shard_id: u32) -> &[Node] {
 }
 
 impl Membership {
-    /// Creates a cluster from these nodes, which must include this one and be sorted by id.
-    pub(super) async fn found(
-        self: &Arc<Self>,
-        nodes: Vec<Node>,
-        closed: bool,
-        feature_level: u32,
-    ) -> Result<(), Failure> {
-        let founding = Founding {
-            cluster_id: self
-                .config
-                .certificate
-                .cluster_id()?
-                .unwrap_or_else(|| format!("{:032x}", rand::random::<u128>())),
+    /// Returns the plan for a cluster of these nodes, which must include this one and be sorted by id.
+    pub(super) fn founding(&self, nodes: Vec<Node>, closed: bool, feature_level: u32) -> Result<Founding, Failure> {
+        let certified_id = self.config.certificate.cluster_id()?;
+        Ok(Founding {
+            cluster_id: certified_id.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>())),
             shard_count: self.config.shard_count,
             nodes: nodes.into_iter().map(Into::into).collect(),
             closed,
             feature_level,
-        };
-        self.adopt(founding).await
+        })
     }
 
     /// Takes part in creating a cluster. Does nothing if this node already belongs to that cluster.

@@ -1,9 +1,12 @@
 //! Brings this node into a cluster, and admits others.
 //!
-//! `bootstrap` decides what a starting node does, `founding` creates a cluster, and `registrar` is the cluster's side of a join.
+//! `bootstrap` decides what a starting node does, and `init` serves an operator's request for a new cluster. Both ask the other nodes
+//! (`discovery`), and then create the cluster (`founding`). `registrar` is the cluster's side of a join.
 
 mod bootstrap;
+mod discovery;
 mod founding;
+mod init;
 pub(crate) mod registrar;
 
 use std::sync::Arc;
@@ -32,7 +35,7 @@ pub trait CertifiedCluster: Send + Sync {
 pub struct MembershipConfig {
     /// gRPC addresses of nodes whose cluster this node joins, or with which it creates one.
     pub join: Vec<String>,
-    /// Number of nodes that create a cluster together, including this one; 0 if this node only joins.
+    /// Number of nodes that create a cluster together, including this one; 0 if it takes an operator's request.
     pub expected_nodes: u32,
     /// Whether to create a one-node cluster that no other node can join.
     pub closed: bool,
@@ -91,7 +94,7 @@ impl Membership {
     /// NODE_CONFLICT if the two nodes cannot belong to the same cluster.
     pub async fn greet(self: &Arc<Self>, request: GreetRequest) -> Result<GreetResponse, Failure> {
         if let Some(founding) = request.founding {
-            if self.config.expected_nodes as usize != founding.nodes.len() && self.cluster.info().is_none() {
+            if !may_found(self.config.expected_nodes, founding.nodes.len()) && self.cluster.info().is_none() {
                 let text = format!("node {} waits for no such cluster", self.cluster.node_id());
                 return Err(Failure::new(Reason::NodeConflict, text));
             }
@@ -115,4 +118,9 @@ impl Membership {
             encrypts: self.config.encrypts,
         })
     }
+}
+
+/// Whether a node with this `--expect` takes part in creating a cluster of so many nodes.
+fn may_found(expected_nodes: u32, founders: usize) -> bool {
+    expected_nodes == 0 || expected_nodes as usize == founders
 }

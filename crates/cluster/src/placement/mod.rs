@@ -23,6 +23,7 @@ use cirrus_replication::Replication;
 use tokio::time::Instant;
 
 use self::layout_editor::LayoutEditor;
+pub(crate) use self::nodes::check_address;
 use crate::planning::default_leader;
 use crate::status::survey::{Surveyor, no_catalog};
 use crate::view::ClusterView;

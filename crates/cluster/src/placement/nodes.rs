@@ -149,7 +149,7 @@ fn reserve_id(draft: &mut Draft, address: &str) -> u64 {
 }
 
 /// Accepts only plain names, since the address becomes part of a command line.
-pub(super) fn check_address(address: &str) -> Result<(), String> {
+pub(crate) fn check_address(address: &str) -> Result<(), String> {
     if address.len() > ADDRESS_BYTES_MAX {
         return Err(format!("has {} bytes, the limit is {ADDRESS_BYTES_MAX}", address.len()));
     }

@@ -43,6 +43,7 @@ impl Draft {
             seconds_left: (bytes >> 20) / self.layout.setting(&TRANSFER_MIB_PER_SECOND)
                 + (rounds * MOVE_OVERHEAD_MS + self.layout.planned_splits.len() as u64 * SPLIT_MS).div_ceil(1000),
             nodes: self.layout.nodes.iter().map(|(id, node)| (*id, node.state)).collect(),
+            removed_node_ids: self.layout.removed_node_ids.clone(),
             moves,
             obstacles,
             splits: self.layout.planned_splits.clone(),

@@ -23,6 +23,8 @@ operations! {
             let plan = verification::Plan::of(request, front.node.router().shard_map()?.shard_count())?;
             Ok(verification::start(front.node.verifier(), &front.stopping, front.capacity.verifications.admit(context.share)?, plan))
         };
+    "Cluster/InitCluster": v1::InitClusterRequest => one v1::InitClusterResponse, Need::RightOrFirstAdministrator(Action::Cluster),
+        |front, _context, request| front.node.membership().init_cluster(request).await;
     "Cluster/AddNode": v1::AddNodeRequest => one v1::AddNodeResponse, Need::Right(Action::Cluster),
         |front, context, request| front.node.placement().add_node(request, context.deadline).await;
     "Cluster/DrainNode": v1::DrainNodeRequest => one v1::DrainNodeResponse, Need::Right(Action::Cluster),

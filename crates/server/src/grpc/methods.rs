@@ -58,7 +58,7 @@ pub(super) fn all() -> HashMap<String, Method> {
             SqlPutSphivedbSettingsRequest,
             StatusRequest, AddNodeRequest, DrainNodeRequest, RemoveNodeRequest, SplitShardsRequest, GetPlanRequest,
             PauseMovesRequest, ListEventsRequest, GetSettingsRequest, ChangeSettingsRequest, FinalizeUpgradeRequest,
-            RecoverRequest,
+            InitClusterRequest, RecoverRequest,
             HistoryGetRequest, HistoryQueryRequest,
             CreateBackupRequest, GetBackupStatusRequest, ScheduleBackupsRequest, StopBackupsRequest,
             GetAccessRequest, ChangeAccessRequest, CreateTokenRequest, TestAccessRequest, GetUsageRequest,

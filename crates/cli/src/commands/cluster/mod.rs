@@ -1,8 +1,9 @@
-//! `cirrus cluster`: changes the cluster's nodes and settings.
+//! `cirrus cluster`: creates a cluster, and changes its nodes and settings.
 
 mod add;
-mod plan;
-mod settings;
+pub(super) mod init;
+pub(super) mod plan;
+pub(super) mod settings;
 mod split;
 mod verify;
 
@@ -20,6 +21,7 @@ use crate::output;
 
 pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
     match command {
+        ClusterCommand::Init { founders, wait } => init::run(global, &founders, wait).await,
         ClusterCommand::Add(args) => add::run(global, args).await,
         ClusterCommand::Drain { node, cancel, accept_fewer_replicas, options }
         | ClusterCommand::Remove { node, cancel: cancel @ true, accept_fewer_replicas, options } => {

@@ -1,0 +1,27 @@
+//! Repeats a step that fails until nodes have started, which takes longer than the client's own retries.
+
+use std::time::Duration;
+
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Repeats `attempt` as long as its error `may_pass`. Reports each error that differs from the one before.
+pub(crate) async fn retry_while<T, E: std::fmt::Debug>(
+    may_pass: impl Fn(&E) -> bool,
+    report: impl Fn(&E),
+    attempt: impl AsyncFn() -> Result<T, E>,
+) -> Result<T, E> {
+    let mut reported = String::new();
+    loop {
+        match attempt().await {
+            Err(error) if may_pass(&error) => {
+                let text = format!("{error:?}");
+                if text != reported {
+                    report(&error);
+                    reported = text;
+                }
+            }
+            outcome => return outcome,
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
