@@ -8,6 +8,7 @@ mod clock;
 mod connections;
 mod disk;
 mod faulty_disk;
+mod resource_limits;
 mod system_disk;
 pub mod threads;
 
@@ -17,6 +18,7 @@ pub use clock::SystemClock;
 pub use connections::{Connector, DialFn, Socket, Stream};
 pub use disk::{Disk, DiskFile, DiskUsage, Entry, Kind, OpenMode};
 pub use faulty_disk::FaultyDisk;
+pub use resource_limits::ResourceLimits;
 pub use system_disk::SystemDisk;
 
 /// A machine, as a node sees it.

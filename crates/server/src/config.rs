@@ -20,6 +20,7 @@ mod limits;
 mod log;
 mod procedures;
 mod replication;
+mod resources;
 mod scheduling;
 mod security;
 mod shared;
@@ -33,6 +34,8 @@ pub(crate) mod validation;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 
+use cirrus_machine::ResourceLimits;
+use cirrus_tls::{Files, Tls};
 use figment::Figment;
 use figment::providers::{Format as _, Serialized, Toml};
 use schemars::JsonSchema;
@@ -56,8 +59,8 @@ pub use self::traces::TracesSection;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct ServerConfig {
-    /// This node's id, at least 1. Never reuse an id in a cluster. If no id is set and the node has no data, it creates a one-node cluster,
-    /// which no other node can join.
+    /// This node's id, at least 1. Never reuse an id in a cluster. With `join`, the default is the id in the node's certificate. Without
+    /// both, a node that has no data creates a one-node cluster, which no other node can join.
     #[schemars(example = 1)]
     pub node_id: Option<u64>,
     /// The address on which the node listens for gRPC requests, host:port. With port 0, the node chooses a free port.
@@ -81,7 +84,7 @@ pub struct ServerConfig {
     #[serde(deserialize_with = "list_or_commas")]
     pub join: Vec<String>,
     /// The number of nodes without data, including this one, that must reach each other through `join` before they create a cluster
-    /// together. 0: a node with a `node_id` never creates a cluster.
+    /// together. They do so again if all of them lose their disks. 0: only `cirrus cluster init` creates a cluster, which is safe.
     pub expect: u32,
     /// What `cirrus node invite` has printed. A node without a certificate gets one with it, from the nodes in `join`.
     pub invitation: String,
@@ -94,13 +97,16 @@ pub struct ServerConfig {
     pub zone: String,
     /// Keeps the way back to the previous version open after an upgrade, until `cirrus upgrade finalize` is run.
     pub preserve_downgrade: bool,
-    /// Number of threads that serve requests and replicate data. 0: depends on the number of processors.
+    /// The memory that the node may use, in MiB. The defaults of its caches and buffers follow it. 0: the limit of its container or service,
+    /// if there is one.
+    pub memory_mib: u64,
+    /// Number of threads that serve requests and replicate data. 0: depends on the number of processors that the node may use.
     pub worker_threads: usize,
     /// How the kernel schedules all threads of the node.
     pub scheduling: Scheduling,
     /// Maximum time for which the worker thread polls for work before it sleeps, in microseconds. Applies only if the node has a single
     /// worker thread. If work usually takes longer than this to arrive, the thread sleeps immediately. While it polls, it lets other
-    /// threads run. 0: it never polls.
+    /// threads run. 0: it never polls, which is the default if the node's processor time is limited.
     pub idle_poll_us: u64,
     /// The node's certificate.
     pub tls: TlsSection,
@@ -143,6 +149,7 @@ impl Default for ServerConfig {
             shards: 8,
             zone: String::new(),
             preserve_downgrade: false,
+            memory_mib: 0,
             worker_threads: 0,
             scheduling: Scheduling::default(),
             idle_poll_us: 200,
@@ -178,18 +185,19 @@ pub enum ConfigError {
 }
 
 impl ServerConfig {
-    /// Reads all layers, including the process's environment, and validates the result.
+    /// Reads all layers, including the process's environment and its limits, and validates the result.
     pub fn load(file: Option<&Path>, flags: &Flags) -> Result<ServerConfig, ConfigError> {
-        Self::from_layers(file, std::env::vars_os().filter_map(text_variable), flags)
+        Self::from_layers(file, std::env::vars_os().filter_map(text_variable), flags, ResourceLimits::of_this_process())
     }
 
-    /// Like [`ServerConfig::load`], but the environment is a parameter.
+    /// Like [`ServerConfig::load`], but the environment and the limits are parameters.
     pub fn from_layers(
         file: Option<&Path>,
         environment: impl IntoIterator<Item = (String, String)>,
         flags: &Flags,
+        limits: ResourceLimits,
     ) -> Result<ServerConfig, ConfigError> {
-        let mut figment = Figment::from(Serialized::defaults(ServerConfig::default()));
+        let mut figment = Figment::new();
         if let Some(file) = file {
             // Somebody has named this file explicitly, so it is an error if the file is missing. `Toml` would treat a missing file as an
             // empty layer.
@@ -204,18 +212,37 @@ impl ServerConfig {
         for (key, path) in [("tls.dir", &flags.tls_dir), ("encryption.key_dir", &flags.key_dir)] {
             figment = path.iter().fold(figment, |figment, path| figment.merge(Serialized::default(key, path)));
         }
-        Self::extract(&figment)
+        Self::extract(figment, limits)
     }
 
-    fn extract(figment: &Figment) -> Result<ServerConfig, ConfigError> {
-        let mut config: ServerConfig = figment.extract().map_err(Box::new)?;
+    /// Puts the defaults below the other layers. They depend on one setting from those.
+    fn extract(layers: Figment, limits: ResourceLimits) -> Result<ServerConfig, ConfigError> {
+        let memory_mib = match layers.extract::<ServerConfig>().map_err(Box::new)?.memory_mib {
+            0 => limits.memory_bytes.map_or(0, |bytes| bytes >> 20),
+            configured => configured,
+        };
+        let defaults = resources::defaults(memory_mib, limits.has_cpu_quota);
+        let config: ServerConfig = layers.join(Serialized::defaults(defaults)).extract().map_err(Box::new)?;
+        let mut config = ServerConfig { memory_mib, ..config };
         if !config.invitation.is_empty() {
             let invalid =
                 |error: std::io::Error| ConfigError::Invalid { field: "invitation".into(), problem: error.to_string() };
             config.node_id.get_or_insert(cirrus_tls::invitation::decode(&config.invitation).map_err(invalid)?.node_id);
         }
+        let files = config.tls_files();
+        if config.node_id.is_none() && !config.join.is_empty() && files.has_certificate() {
+            let invalid =
+                |error: std::io::Error| ConfigError::Invalid { field: "tls.dir".into(), problem: error.to_string() };
+            config.node_id = Tls::load(files).map_err(invalid)?.certificate().and_then(|own| own.node_id());
+        }
         validation::validate(&config)?;
         Ok(config)
+    }
+
+    /// Returns the directory with the node's certificate, which need not exist.
+    pub fn tls_files(&self) -> Files {
+        let is_named = !self.tls.dir.as_os_str().is_empty();
+        Files::at(if is_named { self.tls.dir.clone() } else { self.data_dir.join("tls") })
     }
 }
 
@@ -223,7 +250,7 @@ impl ServerConfig {
 #[doc(hidden)]
 pub fn fuzz_file(contents: &[u8]) {
     let file = Toml::string(&String::from_utf8_lossy(contents));
-    drop(ServerConfig::extract(&Figment::from(Serialized::defaults(ServerConfig::default())).merge(file)));
+    drop(ServerConfig::extract(Figment::from(file), ResourceLimits::default()));
 }
 
 /// Reads either a list, or a string in which commas separate the items.

@@ -94,6 +94,8 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Re
         http = %http_address,
         advertise = address,
         tls = tls.is_some(),
+        memory_mib = (config.memory_mib > 0).then_some(config.memory_mib),
+        threads = tokio::runtime::Handle::current().metrics().num_workers(),
         version = env!("CARGO_PKG_VERSION"),
         "listening"
     );

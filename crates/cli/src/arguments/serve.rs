@@ -6,8 +6,8 @@ use clap::{Args, Subcommand, ValueEnum};
 
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
-    /// This node's id: 1 or higher, and never reused in a cluster. Without it, a node that has no data creates a one-node cluster, which no
-    /// other node can join.
+    /// This node's id: 1 or higher, and never reused in a cluster. With --join, the default is the id in the node's certificate. Without
+    /// both, a node that has no data creates a one-node cluster, which no other node can join.
     #[arg(long)]
     pub(crate) node_id: Option<u64>,
     /// The address on which the node listens for gRPC requests. [default: 127.0.0.1:7100]
@@ -22,11 +22,12 @@ pub(crate) struct ServeArgs {
     /// The node's data directory. [default: ./cirrus-data]
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// gRPC addresses of the cluster's nodes, which may include this node's own. If this node has no data, it joins their cluster.
+    /// gRPC addresses of the cluster's nodes, which may include this node's own. If this node has no data, it joins their cluster, or
+    /// waits for `cirrus cluster init`.
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,…")]
     pub(crate) join: Option<Vec<String>>,
-    /// Create a cluster once this many nodes without data, including this one, have found each other through --join. If one of them already
-    /// belongs to a cluster, join that cluster.
+    /// For clusters that are thrown away: create one without `cirrus cluster init`, whenever this many nodes without data have found each
+    /// other through --join.
     #[arg(long, value_name = "N")]
     pub(crate) expect: Option<u32>,
     /// The directory with the node's certificate, from `cirrus cert init` or from your own authority. [default: tls in the data directory]
@@ -50,6 +51,9 @@ pub(crate) struct ServeArgs {
     /// Keep the way back to the previous version open, until `cirrus upgrade finalize` is run.
     #[arg(long)]
     pub(crate) preserve_downgrade: bool,
+    /// The memory that the node may use. The defaults of its caches follow it. [default: the limit of its container or service]
+    #[arg(long, value_name = "MIB")]
+    pub(crate) memory_mib: Option<u64>,
     /// Number of threads that serve requests and replicate data. 0: one thread per processor, but only one if there are two processors.
     /// [default: 0]
     #[arg(long, value_name = "N")]

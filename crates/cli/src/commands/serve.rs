@@ -38,6 +38,7 @@ fn config(args: &ServeArgs) -> Result<ServerConfig, CommandError> {
         shards: args.shards,
         zone: args.zone.clone(),
         preserve_downgrade: args.preserve_downgrade.then_some(true),
+        memory_mib: args.memory_mib,
         worker_threads: args.worker_threads,
         scheduling: args.scheduling.map(Into::into),
     };

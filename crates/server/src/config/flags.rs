@@ -51,6 +51,9 @@ pub struct Flags {
     /// `--preserve-downgrade`
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preserve_downgrade: Option<bool>,
+    /// `--memory-mib`
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_mib: Option<u64>,
     /// `--worker-threads`
     #[serde(skip_serializing_if = "Option::is_none")]
     pub worker_threads: Option<usize>,

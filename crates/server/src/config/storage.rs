@@ -1,6 +1,6 @@
 //! `[storage]`: memory for the shards' states, and the disk space that is kept free.
 
-use cirrus_storage::StorageConfig;
+use cirrus_storage::{LogConfig, StorageConfig};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +14,8 @@ pub struct StorageSection {
     pub write_buffer_mib: usize,
     /// Size of each replica's write buffer, in MiB.
     pub state_buffer_mib: usize,
+    /// Total size of the newest log entries that stay in memory, in MiB.
+    pub log_cache_mib: usize,
     /// Free disk space below which the node stores no new data, in MiB. At most an eighth of the disk is reserved.
     pub disk_reserve_mib: usize,
 }
@@ -21,12 +23,21 @@ pub struct StorageSection {
 impl StorageSection {
     /// Converts the settings for `cirrus-storage`.
     pub fn storage(&self) -> StorageConfig {
+        let defaults = StorageConfig::default();
+        let log_cache_bytes = self.log_cache_mib << 20;
         StorageConfig {
             block_cache_bytes: self.block_cache_mib << 20,
             write_buffer_bytes: self.write_buffer_mib << 20,
             state_buffer_bytes: self.state_buffer_mib << 20,
             disk_reserve_bytes: (self.disk_reserve_mib as u64) << 20,
-            ..StorageConfig::default()
+            // The total only triggers flushes. While these lag, each replica may hold three full memtables.
+            state_memtable_bytes: defaults.state_memtable_bytes.min((self.write_buffer_mib << 20) / 16),
+            log: LogConfig {
+                cache_bytes: log_cache_bytes,
+                queue_bytes_max: defaults.log.queue_bytes_max.min(log_cache_bytes),
+                ..defaults.log
+            },
+            ..defaults
         }
     }
 }
@@ -38,6 +49,7 @@ impl Default for StorageSection {
             block_cache_mib: storage.block_cache_bytes >> 20,
             write_buffer_mib: storage.write_buffer_bytes >> 20,
             state_buffer_mib: storage.state_buffer_bytes >> 20,
+            log_cache_mib: storage.log.cache_bytes >> 20,
             disk_reserve_mib: (storage.disk_reserve_bytes >> 20) as usize,
         }
     }

@@ -18,17 +18,34 @@ fn file(text: &str) -> tempfile::NamedTempFile {
 fn load(toml: &str, environment: &[(&str, &str)], flags: &Flags) -> Result<ServerConfig, String> {
     let file = file(toml);
     let environment = environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-    ServerConfig::from_layers(Some(file.path()), environment, flags).map_err(|error| error.to_string())
+    ServerConfig::from_layers(Some(file.path()), environment, flags, ResourceLimits::default())
+        .map_err(|error| error.to_string())
 }
 
 #[test]
 fn no_layer_but_the_defaults_is_a_node_on_loopback() {
-    let config = ServerConfig::from_layers(None, [], &Flags::default()).unwrap();
+    let config = ServerConfig::from_layers(None, [], &Flags::default(), ResourceLimits::default()).unwrap();
     assert_eq!(config, ServerConfig::default());
+    assert_eq!(config.storage.storage(), cirrus_storage::StorageConfig::default());
     assert_eq!(config.limits.limits(), Limits::DEFAULT);
     assert_eq!(config.procedures.suspension(), SuspensionSettings::default());
     assert_eq!(config.procedures.logs(), LogSettings::default());
     assert_eq!(config.sql.limits(), SqlLimits::DEFAULT);
+}
+
+#[test]
+fn defaults_follow_the_containers_limits_and_settings_win() {
+    let within = |mib: u64, toml: &str| {
+        let limits = ResourceLimits { memory_bytes: Some(mib << 20), has_cpu_quota: true };
+        ServerConfig::from_layers(Some(file(toml).path()), [], &Flags::default(), limits).unwrap()
+    };
+    let sizes = |config: ServerConfig| (config.storage.block_cache_mib, config.storage.write_buffer_mib);
+    assert_eq!(sizes(within(512, "")), (64, 64));
+    assert_eq!(sizes(within(16_384, "")), (2048, 256));
+    assert_eq!(sizes(within(512, "memory_mib = 1024")), (128, 128));
+    assert_eq!(sizes(within(512, "memory_mib = 0\n[storage]\nblock_cache_mib = 256")), (256, 64));
+    assert_eq!(within(1, "").shared_settings(), ServerConfig::default().shared_settings());
+    assert_eq!((within(512, "").idle_poll_us, within(512, "idle_poll_us = 9").idle_poll_us), (0, 9));
 }
 
 #[test]
@@ -128,7 +145,12 @@ fn a_mistake_is_told_with_its_key() {
 
 #[test]
 fn a_file_that_is_missing_is_an_error() {
-    let error = ServerConfig::from_layers(Some(Path::new("/no/such/file.toml")), [], &Flags::default());
+    let error = ServerConfig::from_layers(
+        Some(Path::new("/no/such/file.toml")),
+        [],
+        &Flags::default(),
+        ResourceLimits::default(),
+    );
     assert!(error.unwrap_err().to_string().contains("/no/such/file.toml"));
 }
 

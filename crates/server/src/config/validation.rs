@@ -22,7 +22,7 @@ const IDLE_POLL_MAX_US: u64 = 10_000;
 const EXPECTED_MAX: u32 = 100;
 
 /// Maximum for sizes in MiB: a terabyte. A larger number must be a mistake.
-const MIB_MAX: usize = 1 << 20;
+pub(super) const MIB_MAX: usize = 1 << 20;
 
 /// Maximum for `suspend_after_kills`. There is a limit because each killed call blocks a shard for as long as a call may take.
 const SUSPEND_AFTER_KILLS_MAX: u32 = 1000;
@@ -55,6 +55,7 @@ pub(crate) fn validate(config: &ServerConfig) -> Result<(), ConfigError> {
         ("storage.block_cache_mib", config.storage.block_cache_mib),
         ("storage.write_buffer_mib", config.storage.write_buffer_mib),
         ("storage.state_buffer_mib", config.storage.state_buffer_mib),
+        ("storage.log_cache_mib", config.storage.log_cache_mib),
         ("storage.disk_reserve_mib", config.storage.disk_reserve_mib),
     ] {
         require((1..=MIB_MAX).contains(&mib), field, format!("must be 1 to {MIB_MAX}"))?;

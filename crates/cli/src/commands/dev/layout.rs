@@ -19,6 +19,7 @@ pub(crate) struct NodePlan {
     join: Vec<String>,
     shards: Option<u32>,
     worker_threads: usize,
+    memory_mib: Option<u64>,
     tls_dir: Option<PathBuf>,
     encrypts: bool,
 }
@@ -29,8 +30,8 @@ pub(crate) fn certificates(args: &DevArgs) -> PathBuf {
 }
 
 impl NodePlan {
-    /// Plans the nodes, whose ids count up from 1. They share the machine's processors.
-    pub(crate) fn all(args: &DevArgs, processors: usize) -> Vec<NodePlan> {
+    /// Plans the nodes, whose ids count up from 1. They share the machine's processors, and the limit on memory if there is one.
+    pub(crate) fn all(args: &DevArgs, processors: usize, memory_bytes: Option<u64>) -> Vec<NodePlan> {
         let address = |port: u16| format!("127.0.0.1:{port}");
         (1..=args.nodes)
             .map(|number| {
@@ -46,6 +47,7 @@ impl NodePlan {
                     encrypts: args.encrypt,
                     shards: args.shards,
                     worker_threads: worker_threads(processors / usize::from(args.nodes)),
+                    memory_mib: memory_bytes.map(|bytes| (bytes >> 20) / u64::from(args.nodes)),
                 }
             })
             .collect()
@@ -70,6 +72,9 @@ impl NodePlan {
         if self.encrypts {
             flag("--key-dir", self.directory.join("keys").into());
         }
+        if let Some(memory_mib) = self.memory_mib {
+            flag("--memory-mib", memory_mib.to_string().into());
+        }
         flag("--worker-threads", self.worker_threads.to_string().into());
         flag("--scheduling", "batch".into());
         arguments
@@ -93,7 +98,7 @@ mod tests {
             encrypt: false,
             ready_timeout_ms: 1,
         };
-        let nodes = NodePlan::all(&args, 16);
+        let nodes = NodePlan::all(&args, 16, None);
         assert_eq!(nodes.len(), 3);
         assert_eq!((nodes[0].address.as_str(), nodes[0].http_address.as_str()), ("127.0.0.1:7201", "127.0.0.1:7281"));
         let line = |node: &NodePlan| node.command_line().join(" ".as_ref()).into_string().unwrap_or_default();
@@ -106,6 +111,7 @@ mod tests {
         assert!(line(&nodes[2]).ends_with(
             "--data-dir /d/node-3/data --expect 3 --join 127.0.0.1:7201,127.0.0.1:7202,127.0.0.1:7203 --shards 4 --worker-threads 5 --scheduling batch"
         ));
+        assert!(line(&NodePlan::all(&args, 16, Some(3 << 30))[0]).contains(" --memory-mib 1024 "));
         assert_eq!(nodes[2].log, PathBuf::from("/d/node-3/node.log"));
     }
 }

@@ -17,6 +17,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use cirrus_client::Credentials;
+use cirrus_machine::ResourceLimits;
 use cirrus_proto::counted;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -43,7 +44,7 @@ pub(crate) async fn run(mut args: DevArgs, format: Format) -> Outcome {
         return start_node::run(*node, data_dir.as_deref(), limit, format).await;
     }
     let credentials = prepare_security(&mut args)?;
-    let plans = NodePlan::all(&args, processors());
+    let plans = NodePlan::all(&args, processors(), ResourceLimits::of_this_process().memory_bytes);
     check_ports(&plans)?;
     if let Some(warning) = args.shards.and_then(|shards| cirrus_proto::settings::too_many_shards(shards, plans.len())) {
         output::explain(format!("warning: {warning}"));
