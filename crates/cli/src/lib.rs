@@ -15,6 +15,7 @@ mod commands;
 mod dev_socket;
 mod export_format;
 mod failure;
+mod first_certificates;
 mod help;
 mod idle_polling;
 mod json_arguments;

@@ -4,7 +4,10 @@ use std::net::TcpStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cirrus_tls::Files;
+
 use crate::dev_socket::{DevCluster, DevConnection};
+use crate::first_certificates::ADMIN_DIRECTORY;
 
 /// The address on which a node listens by default.
 pub(crate) const DEFAULT_ENDPOINT: &str = "127.0.0.1:7100";
@@ -33,7 +36,8 @@ impl Target {
     fn choose(self, mut running: Vec<DevCluster>, default_listens: impl FnOnce() -> bool) -> Result<Target, String> {
         running.retain(|dev| self.cluster_id.as_ref().is_none_or(|id| *id == dev.cluster_id));
         let Some(dev) = running.first() else {
-            return Ok(Target { endpoints: vec![DEFAULT_ENDPOINT.to_owned()], ..self });
+            let credentials = self.credentials.or_else(local_administrator);
+            return Ok(Target { endpoints: vec![DEFAULT_ENDPOINT.to_owned()], credentials, ..self });
         };
         let describe =
             |dev: &DevCluster| format!("{} (`cirrus dev` in {})", dev.endpoints.join(","), dev.data_dir.display());
@@ -52,6 +56,12 @@ impl Target {
             credentials: self.credentials.or_else(|| dev.credentials.clone()),
         })
     }
+}
+
+/// Returns the credentials that `serve --auto-tls` has created, if this command has that node's environment, as in its container.
+fn local_administrator() -> Option<PathBuf> {
+    let directory = PathBuf::from(std::env::var_os("CIRRUS_DATA_DIR")?).join(ADMIN_DIRECTORY);
+    Files::at(&directory).has_certificate().then_some(directory)
 }
 
 #[cfg(test)]

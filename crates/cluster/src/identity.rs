@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cirrus_machine::{Disk, threads};
+use cirrus_machine::{Disk, SystemDisk, threads};
 use cirrus_proto::internal::v1::{Founding, NodeIdentity};
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_storage::{create_directory, replace_file, seal, unseal};
@@ -81,6 +81,15 @@ impl LockedIdentity<'_> {
     }
 }
 
+/// Returns the ids of the cluster and the node to which a data directory belongs; `None` if it belongs to no cluster yet.
+///
+/// # Errors
+/// Like [`IdentityFile::open`].
+pub fn directory_owner(data_dir: &Path) -> Result<Option<(String, u64)>, Failure> {
+    let identity = load(&SystemDisk, data_dir)?.filter(|identity| !identity.cluster_id.is_empty());
+    Ok(identity.map(|identity| (identity.cluster_id, identity.node_id)))
+}
+
 /// Reads the identity. Returns `None` for an unused directory.
 pub(crate) fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<NodeIdentity>, Failure> {
     let path = data_dir.join(FILE_NAME);
@@ -138,7 +147,6 @@ fn store(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentity) -> Result<()
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use cirrus_machine::SystemDisk;
     use prost::Message as _;
 
     use super::*;

@@ -55,7 +55,7 @@ pub use definitions::schedule_runner::ScheduleRunner;
 pub use definitions::schemas::MigrationProgress;
 pub use forwarded_commands::ForwardedCommands;
 pub use health::HealthSource;
-pub use identity::{FORMAT_VERSION as DATA_FORMAT, IdentityFile};
+pub use identity::{FORMAT_VERSION as DATA_FORMAT, IdentityFile, directory_owner};
 pub use membership::registrar::Registrar;
 pub use membership::{CertifiedCluster, Membership, MembershipConfig};
 pub use peers::PeerClient;

@@ -36,7 +36,7 @@ mod simulated;
 mod sphivedb;
 mod telemetry;
 
-pub use cirrus_cluster::{DATA_FORMAT, doctor};
+pub use cirrus_cluster::{DATA_FORMAT, directory_owner, doctor};
 pub use cirrus_security::fuzz_audit_file;
 pub use config::{ConfigError, Flags, Scheduling, ServerConfig};
 pub use error::ServeError;

@@ -101,6 +101,11 @@ impl Authority {
         &self.stored
     }
 
+    /// Returns the id of the authority's cluster.
+    pub fn cluster_id(&self) -> &str {
+        &self.cluster_id
+    }
+
     /// Returns how many authorities the cluster has had, including this one.
     pub fn number(&self) -> u32 {
         self.number

@@ -1,6 +1,7 @@
 //! Operators change, watch and upgrade a cluster while it serves.
 
 mod a_cluster_grows_shrinks_and_heals;
+mod a_cluster_is_created_once;
 pub(crate) mod a_node_starts_only_on_its_own_data;
 mod a_shard_requires_no_catalog_that_never_was;
 mod a_trace_follows_a_request;

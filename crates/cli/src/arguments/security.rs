@@ -63,6 +63,9 @@ pub(crate) enum CertCommand {
         /// The number of nodes, whose ids count from 1. Further ones can be invited.
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=100))]
         nodes: u64,
+        /// Succeed, and change nothing, if the directory has the certificates from an earlier run.
+        #[arg(long)]
+        if_missing: bool,
     },
     /// Get a client certificate for an account.
     Issue {

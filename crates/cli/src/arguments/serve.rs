@@ -36,6 +36,10 @@ pub(crate) struct ServeArgs {
     /// What `cirrus node invite` has printed, or CIRRUS_INVITATION. With it, the node gets a certificate from those of --join.
     #[arg(long, value_name = "TEXT")]
     pub(crate) invitation: Option<String>,
+    /// For a cluster of one node: at its first start, create its certificate and, in `admin` in the data directory, that of the
+    /// administrator. Prints how to connect. Does nothing with --insecure.
+    #[arg(long, conflicts_with_all = ["join", "tls_dir", "invitation"])]
+    pub(crate) auto_tls: bool,
     /// Let anybody connect without TLS, even from other machines. Whoever reaches the node can then read and change everything.
     #[arg(long)]
     pub(crate) insecure: bool,

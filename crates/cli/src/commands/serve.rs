@@ -5,17 +5,22 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use cirrus_server::{Flags, ServerConfig};
+use cirrus_tls::Files;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
 use super::signals::StopSignals;
 use crate::arguments::ServeArgs;
 use crate::failure::{CommandError, Outcome};
-use crate::idle_polling;
+use crate::first_certificates::{self, ADMIN_DIRECTORY, UNATTENDED_LIFETIME_MS};
 use crate::scheduling::{processors, set_policy, worker_threads};
+use crate::{idle_polling, output};
 
 pub(crate) fn run(args: &ServeArgs) -> Outcome {
     let config = config(args)?;
+    if args.auto_tls && !config.insecure {
+        create_certificates(&config)?;
+    }
     // Set the policy before any other thread is started, since threads inherit it.
     set_policy(config.scheduling)?;
     runtime(&config)?.block_on(serve(config, args.exit_with_parent))
@@ -43,6 +48,31 @@ fn config(args: &ServeArgs) -> Result<ServerConfig, CommandError> {
         scheduling: args.scheduling.map(Into::into),
     };
     ServerConfig::load(args.config.as_deref(), &flags).map_err(|error| CommandError::local(error.to_string()))
+}
+
+/// Gives a new cluster of one node its certificates, and says how to connect. Prints no secret, since logs are kept in other places.
+fn create_certificates(config: &ServerConfig) -> Result<(), CommandError> {
+    let files = config.tls_files();
+    if files.has_certificate() || cirrus_server::directory_owner(&config.data_dir)?.is_some() {
+        return Ok(());
+    }
+    if !config.join.is_empty() {
+        return Err(CommandError::local("--auto-tls is for one node, but `join` is set: use `cirrus cert init`"));
+    }
+    let (authority, admin) = (first_certificates::new_authority(None)?, config.data_dir.join(ADMIN_DIRECTORY));
+    first_certificates::write_administrator(&authority, UNATTENDED_LIFETIME_MS, &Files::at(&admin))?;
+    first_certificates::write_node(&authority, config.node_id.unwrap_or(1), &files)?;
+    let admin = std::path::absolute(admin)?;
+    Ok(output::line(format!(
+        "This is a new cluster of one node. It only accepts clients with TLS and credentials. The administrator's are in {admin}.\n\
+         If the node runs in a container named NAME, use the command line in there:\n\n  \
+         docker exec NAME cirrus put greeting hello\n\n\
+         or copy the credentials, and connect to its port:\n\n  \
+         docker cp NAME:{admin} cirrus-admin\n  \
+         CIRRUS_CREDENTIALS=cirrus-admin cirrus get greeting\n\n\
+         This is only printed once.",
+        admin = admin.display()
+    ))?)
 }
 
 /// Creates the runtime for a node. For a single thread, there is a simpler runtime, which never has to wake other threads or steal their

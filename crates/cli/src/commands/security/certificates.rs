@@ -8,54 +8,45 @@ use cirrus_client::v1::{
     GetSecurityStatusRequest, GetSecurityStatusResponse, InviteNodeRequest, IssueCertificateRequest, NodeSecurity,
     RotateAuthorityRequest,
 };
-use cirrus_tls::{Authority, Files, Holder, NewKey, Order, Tls};
+use cirrus_tls::{Files, Holder, NewKey, Tls};
 use serde_json::{Value, json};
 
 use super::conclude;
 use crate::arguments::{CertCommand, Format, Global};
 use crate::failure::{CommandError, Outcome};
-use crate::moments::now_ms;
+use crate::first_certificates::{self, ACCOUNT_LIFETIME_MS, ADMIN_DIRECTORY};
 use crate::output::{self, on_one_line, time};
-
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-/// A node replaces its first certificate as soon as it runs.
-const NODE_LIFETIME_MS: u64 = 90 * DAY_MS;
-const ACCOUNT_LIFETIME_MS: u64 = 365 * DAY_MS;
 
 /// Creates an authority, and the directories `node-N` and `admin`. Returns the cluster's id.
 pub(crate) fn create(directory: &Path, nodes: u64, cluster_id: Option<String>) -> io::Result<String> {
     if directory.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(io::Error::other(format!("{} is not empty: name another directory", directory.display())));
     }
-    let (cluster_id, now_ms) = (cluster_id.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>())), now_ms());
-    let authority = Authority::create(&cluster_id, now_ms)?;
-    let install = |name: &str, holder, hosts: &[String], lifetime_ms| {
-        let (files, key) = (Files::at(directory.join(name)), NewKey::generate()?);
-        files
-            .install(&key, &authority.issue(&Order { holder, public_key: &key.public, hosts, now_ms, lifetime_ms })?)
-            .map(|()| files)
-    };
+    let authority = first_certificates::new_authority(cluster_id)?;
     for node_id in 1..=nodes {
-        let hosts = ["127.0.0.1", "localhost"].map(str::to_owned);
-        install(&format!("node-{node_id}"), Holder::Node(node_id), &hosts, NODE_LIFETIME_MS)?
-            .store_authority(&authority)?;
+        first_certificates::write_node(&authority, node_id, &Files::at(directory.join(format!("node-{node_id}"))))?;
     }
-    let admin =
-        Holder::Account { name: cirrus_access::ADMINISTRATOR.to_owned(), epoch: cirrus_access::changes::FIRST_EPOCH };
-    install("admin", admin, &[], ACCOUNT_LIFETIME_MS)?;
-    Ok(cluster_id)
+    let admin = Files::at(directory.join(ADMIN_DIRECTORY));
+    first_certificates::write_administrator(&authority, ACCOUNT_LIFETIME_MS, &admin)?;
+    Ok(authority.cluster_id().to_owned())
 }
 
 pub(super) async fn run(global: &Global, command: CertCommand) -> Outcome {
     match command {
-        CertCommand::Init { directory, nodes } => {
+        CertCommand::Init { directory, if_missing: true, .. }
+            if Files::at(directory.join(ADMIN_DIRECTORY)).has_certificate() =>
+        {
+            let text = format!("{} has its certificates already.", directory.display());
+            conclude(global, &text, &json!({ "admin": directory.join(ADMIN_DIRECTORY) }), true)
+        }
+        CertCommand::Init { directory, nodes, .. } => {
             let cluster_id = create(&directory, nodes, global.cluster.clone())?;
             let directory = std::path::absolute(directory)?;
-            let (admin, first) = (directory.join("admin"), directory.join("node-1"));
+            let (admin, first) = (directory.join(ADMIN_DIRECTORY), directory.join("node-1"));
             let text = format!(
                 "Created the certificates of cluster {cluster_id}. Keep them secret.\n\n\
-                 Copy each node's directory to its machine, and start the node with it:\n  cirrus serve --node-id 1 --tls-dir {} …\n\
-                 Then use the cluster as the account admin:\n  export CIRRUS_CREDENTIALS={}",
+                 Copy each node's directory to its machine, and start the node with it:\n  cirrus serve --tls-dir {} --join …\n\
+                 Then create the cluster as the account admin:\n  export CIRRUS_CREDENTIALS={}\n  cirrus cluster init --endpoints …",
                 first.display(),
                 admin.display()
             );
