@@ -3,13 +3,14 @@
 mod cluster;
 mod history;
 mod import;
+mod kubernetes;
 mod procedures;
 mod security;
 mod serve;
 mod sql;
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ pub(crate) use history::{
     BackupCommand, CopyOptions, ForkUserArgs, HistoryArgs, RestoreArgs, RestoreUserArgs, WatchArgs,
 };
 pub(crate) use import::{ImportCommand, ImportOptions, KeyOptions, Notation};
+pub(crate) use kubernetes::{BackupOptions, KubernetesCommand};
 
 pub(crate) use procedures::{
     Author, CallArguments, DeployArguments, LibraryName, LogsArgs, ProcedureCommand, ScheduleArguments, TestArguments,
@@ -98,6 +100,11 @@ impl Global {
         Ok(Credentials { directory: self.target()?.credentials.clone(), ..Credentials::from_environment() })
     }
 
+    /// Returns the same flags, but with the credentials in another directory.
+    pub(crate) fn with_credentials(&self, directory: &Path) -> Global {
+        Global { credentials: Some(directory.to_owned()), target: OnceLock::new(), ..self.clone() }
+    }
+
     /// Connects a client that waits long enough for reads of the past.
     pub(crate) async fn client_for_the_past(&self) -> Result<Client, ClientError> {
         let client = self.client().await?;
@@ -146,12 +153,24 @@ pub(crate) enum Command {
         #[arg(long, conflicts_with = "watch")]
         check: bool,
     },
-    /// Add, drain, remove and replace nodes, change the cluster's settings, and compare its replicas.
+    /// Say whether the node on this machine is ready, and if not, why; exit 1 if it is not. This needs no credentials.
+    Health {
+        /// The node's HTTP address.
+        #[arg(long, env = "CIRRUS_HTTP_LISTEN", value_name = "HOST:PORT", default_value = "127.0.0.1:7180")]
+        address: String,
+        /// Only check that it needs no restart.
+        #[arg(long)]
+        live: bool,
+    },
+    /// Create a cluster, add and remove its nodes, change its settings, and compare its replicas.
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Prepare, watch and finish an upgrade from node to node.
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
+    /// Run the steps of the Helm chart, inside its pods.
+    #[command(subcommand)]
+    Kubernetes(KubernetesCommand),
     /// Make, list, check, schedule and prune backups.
     #[command(subcommand)]
     Backup(BackupCommand),

@@ -48,6 +48,10 @@ impl CommandError {
         }
     }
 
+    pub(crate) fn message(&self) -> &str {
+        &self.message
+    }
+
     /// Replaces the message with the result of `more`, which adds details to it.
     pub(crate) fn map_message(self, more: impl FnOnce(String) -> String) -> Self {
         CommandError { message: more(self.message), ..self }

@@ -167,7 +167,7 @@ pub(crate) struct WatchArgs {
 }
 
 /// The nodes have other working directories, so a relative path is made absolute here.
-fn url(text: &str) -> Result<String, String> {
+pub(super) fn url(text: &str) -> Result<String, String> {
     let absolute = match text.contains("://") {
         true => text.into(),
         false => std::path::absolute(text).map_err(|error| error.to_string())?,
@@ -176,7 +176,7 @@ fn url(text: &str) -> Result<String, String> {
     cirrus_archive::normal_url(absolute).map_err(|failure| failure.message)
 }
 
-fn retention(text: &str) -> Result<Retention, String> {
+pub(super) fn retention(text: &str) -> Result<Retention, String> {
     let rule = match text.parse() {
         _ if text == "all" => return Ok(Retention { rule: None }),
         Ok(0) => return Err("must keep at least 1 backup".to_owned()),

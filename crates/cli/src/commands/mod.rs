@@ -5,9 +5,11 @@ mod cluster;
 mod dev;
 mod doctor;
 mod export;
+mod health;
 mod history;
 pub(crate) mod import;
 mod keys;
+mod kubernetes;
 mod manual;
 mod procedures;
 mod recover;
@@ -35,6 +37,8 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::Cluster(command) => on_one_thread(cluster::run(&global, command)),
         Command::Upgrade(command) => on_one_thread(upgrade::run(&global, command)),
         Command::Status { watch, check } => on_one_thread(status::run(&global, watch, check)),
+        Command::Health { address, live } => on_one_thread(health::run(&global, &address, live)),
+        Command::Kubernetes(command) => on_one_thread(kubernetes::run(&global, command)),
         Command::Backup(command) => on_one_thread(backup::run(&global, command)),
         Command::Restore(args) => on_one_thread(backup::restore::run(&global, args)),
         Command::History(args) => on_one_thread(history::run(&global, args)),

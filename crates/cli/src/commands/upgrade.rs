@@ -58,6 +58,18 @@ pub(crate) async fn run(global: &Global, command: UpgradeCommand) -> Outcome {
     Ok(code)
 }
 
+/// Returns why this program cannot run in a cluster with this feature level, if it cannot.
+pub(super) fn unsupported_level(level: u32) -> Option<String> {
+    let (earlier, supported) = (feature_level::MAX - 1, feature_level::MAX);
+    (!(earlier..=supported).contains(&level))
+        .then(|| format!("the cluster is at feature level {level}; this version needs {earlier} or {supported}"))
+}
+
+/// Returns what `cirrus upgrade check` has against a restart of this node, as far as waiting can change it.
+pub(super) async fn obstacles_to_stopping(client: &Client, node_id: u64) -> Result<Vec<String>, CommandError> {
+    Ok(Nodes::ask(client).await?.problems_of_nodes(Some(node_id)))
+}
+
 impl Nodes {
     async fn ask(client: &Client) -> Result<Nodes, CommandError> {
         let status = client.admin().status().await?;
@@ -89,15 +101,23 @@ impl Nodes {
 
     /// Returns the reasons not to restart a node with this program now.
     fn problems(&self) -> Vec<String> {
-        let mut problems = Vec::new();
-        let (level, supported) = (self.feature_level(), feature_level::MAX);
-        if !(supported - 1..=supported).contains(&level) {
+        let mut problems = Vec::from_iter(unsupported_level(self.feature_level()));
+        problems.extend(self.problems_of_nodes(None));
+        let mut led = self.answers().flat_map(|answer| &answer.shards).filter(|shard| shard.role == "leader");
+        if let Some(shard) = led.find(|shard| shard.voters.len() < 3) {
             problems.push(format!(
-                "the cluster is at feature level {level}; this version needs {} or {supported}",
-                supported - 1
+                "shard {} has fewer than three voters, and would stop until the node is back",
+                shard.shard_id
             ));
         }
-        for (node, answer) in self.0.iter().filter(|(node, _)| node.state() != NodeState::Drained) {
+        problems
+    }
+
+    /// Returns what is wrong with the nodes, except for one that is about to stop.
+    fn problems_of_nodes(&self, stopping_id: Option<u64>) -> Vec<String> {
+        let mut problems = Vec::new();
+        let counts = |node: &NodeStatus| node.state() != NodeState::Drained && Some(node.node_id) != stopping_id;
+        for (node, answer) in self.0.iter().filter(|(node, _)| counts(node)) {
             let problem = match answer {
                 None => "does not answer".to_owned(),
                 Some(answer) if !answer.not_ready.is_empty() => format!("is not ready: {}", answer.not_ready),
@@ -109,13 +129,6 @@ impl Nodes {
                 },
             };
             problems.push(format!("node {} {problem}", node.node_id));
-        }
-        let mut led = self.answers().flat_map(|answer| &answer.shards).filter(|shard| shard.role == "leader");
-        if let Some(shard) = led.find(|shard| shard.voters.len() < 3) {
-            problems.push(format!(
-                "shard {} has fewer than three voters, and would stop until the node is back",
-                shard.shard_id
-            ));
         }
         problems
     }

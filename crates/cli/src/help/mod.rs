@@ -10,7 +10,7 @@ use crate::arguments::Cli;
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Keys", &["get", "put", "delete", "incr", "scan", "watch"]),
     ("Procedures and SQL", &["proc", "sql"]),
-    ("Running a cluster", &["dev", "serve", "status", "cluster", "upgrade", "bench"]),
+    ("Running a cluster", &["dev", "serve", "status", "health", "cluster", "upgrade", "kubernetes", "bench"]),
     (
         "Backups, history and imports",
         &["backup", "restore", "history", "restore-user", "fork-user", "export", "import"],

@@ -118,7 +118,7 @@ pub(super) fn conclude(global: &Global, options: ChangeOptions, result: &str) ->
 }
 
 /// Shows what `pending` returns, until that is `None`. Returns the last plan.
-pub(super) async fn wait(
+pub(in crate::commands) async fn wait(
     global: &Global,
     client: &Client,
     pending: impl Fn(&Plan) -> Result<Option<String>, CommandError>,
@@ -144,7 +144,7 @@ pub(super) async fn wait(
     }
 }
 
-pub(super) fn remaining(plan: &Plan) -> String {
+pub(in crate::commands) fn remaining(plan: &Plan) -> String {
     let bytes = plan.moves.iter().map(|next| next.bytes).fold(0, u64::saturating_add);
     let time = humantime::format_duration(Duration::from_secs(plan.seconds_left));
     let (moves, splits) = (

@@ -38,7 +38,7 @@ pub(super) async fn run(global: &Global, command: Option<SettingsCommand>) -> Ou
     Ok(ExitCode::SUCCESS)
 }
 
-fn value(settings: &ClusterSettings, setting: &Definition) -> Option<u64> {
+pub(in crate::commands) fn value(settings: &ClusterSettings, setting: &Definition) -> Option<u64> {
     settings.values.get(setting.name).copied().or(setting.default)
 }
 

@@ -1,0 +1,59 @@
+//! The pods of a StatefulSet, and the ids of their nodes.
+//!
+//! The pod with ordinal 3 is node 4. If that node was removed, its id cannot be used again, so the pod's next node is 104, and then 204.
+
+use crate::failure::CommandError;
+
+/// Maximum number of pods, and the distance between the ids of one pod's nodes.
+const PODS_MAX: u64 = 100;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Pod {
+    pub(super) stateful_set: String,
+    pub(super) ordinal: u64,
+}
+
+impl Pod {
+    /// Reads a name such as `cirrus-3`.
+    pub(super) fn named(name: &str) -> Result<Pod, CommandError> {
+        let parts =
+            name.rsplit_once('-').and_then(|(stateful_set, ordinal)| Some((stateful_set, ordinal.parse().ok()?)));
+        match parts {
+            Some((stateful_set, ordinal)) if ordinal < PODS_MAX => {
+                Ok(Pod { stateful_set: stateful_set.to_owned(), ordinal })
+            }
+            _ => Err(CommandError::local(format!(
+                "pod: {name:?} does not end with an ordinal from -0 to -{}",
+                PODS_MAX - 1
+            ))),
+        }
+    }
+
+    /// Returns the pod that has an address such as `cirrus-3.cirrus-nodes.shop.svc:7100`.
+    pub(super) fn at(address: &str) -> Option<Pod> {
+        Pod::named(address.split(['.', ':']).next()?).ok()
+    }
+
+    /// Returns the id of the pod's present or next node.
+    pub(super) fn node_id(&self, removed_node_ids: &[u64]) -> u64 {
+        let mut node_id = self.ordinal + 1;
+        while removed_node_ids.contains(&node_id) {
+            node_id += PODS_MAX;
+        }
+        node_id
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pod_that_returns_gets_an_id_that_no_other_pod_ever_has() -> Result<(), CommandError> {
+        let pod = Pod::named("my-db-3")?;
+        assert_eq!([&[][..], &[5, 4], &[104, 4]].map(|removed| pod.node_id(removed)), [4, 104, 204]);
+        assert_eq!(Pod::at("my-db-3.my-db-nodes.shop.svc:7100"), Some(pod));
+        assert!(Pod::at("10.0.0.3:7100").is_none() && Pod::named("db-100").is_err() && Pod::named("db").is_err());
+        Ok(())
+    }
+}
