@@ -35,11 +35,9 @@ fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-/// Makes a package of the tested binary without its symbols, since compressing these takes longer than everything else.
+/// Makes a package of the tested binary.
 async fn package(kind: &str, directory: &Path) -> Result<PathBuf> {
-    let binary = directory.join("cirrus");
-    run("strip", &["-o", text(&binary), text(&cirrus_binary()?)]).await?;
-    let named = format!("CIRRUS_BINARY={}", text(&binary));
+    let named = format!("CIRRUS_BINARY={}", text(&cirrus_binary()?));
     let quickly = ["CIRRUS_COMPRESSION=1", "DPKG_DEB_COMPRESSOR_TYPE=gzip"];
     let script = [SCRIPT, "--to", text(directory), kind];
     let printed = run("env", &[&[named.as_str()], &quickly[..], &script[..]].concat()).await?;
@@ -109,6 +107,23 @@ async fn the_archive_runs_where_it_is_unpacked() -> TestResult {
     let line = run(&program, &["--version"]).await?;
     assert!(line.starts_with(&format!("cirrus {version} (commit {}", told["commit"].as_str().unwrap())), "{line}");
     leads_to_a_first_key(&program, directory.path()).await?;
+
+    let sections = run("readelf", &["--sections", "--wide", text(&program)]).await?;
+    assert!(!sections.contains(".symtab") && sections.contains(".gnu_debuglink"), "{sections}");
+    let symbols = package("symbols", directory.path()).await?;
+    run("tar", &["-C", text(&root.join("bin")), "-xzf", text(&symbols)]).await?;
+    assert!(run("readelf", &["--sections", text(&root.join("bin/cirrus.debug"))]).await?.contains(".symtab"));
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "long: makes packages"]
+async fn the_list_of_components_has_crates_and_system_libraries() -> TestResult {
+    let directory = TempDir::new()?;
+    let list = std::fs::read(package("sbom", directory.path()).await?)?;
+    let list: serde_json::Value = serde_json::from_slice(&list)?;
+    let has = |name: &str| list["components"].as_array().unwrap().iter().any(|component| component["name"] == name);
+    assert!(has("openraft") && has("librocksdb-sys") && has("libc6") && !has("proptest"), "{list}");
     Ok(())
 }
 
