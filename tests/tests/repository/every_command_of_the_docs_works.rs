@@ -88,7 +88,13 @@ const OPERATIONS: Page = Page {
     nodes: 0,
     shards: 0,
     // These commands need three machines, or systemd. Other tests start nodes with these flags, and run the service's command.
-    untyped: &["cirrus serve --node-id 1 --advertise a.example:7100", "sudo systemctl", "systemctl", "journalctl"],
+    untyped: &[
+        "cirrus serve --advertise a.example:7100",
+        "cirrus cluster init",
+        "sudo systemctl",
+        "systemctl",
+        "journalctl",
+    ],
     varying: &[],
 };
 
@@ -109,11 +115,21 @@ const SECURITY: Page = Page {
     nodes: 1,
     shards: 2,
     // These need three machines. `an_invitation_admits_one_node` runs them on one.
-    untyped: &["cirrus serve", "cirrus node invite"],
+    untyped: &["cirrus serve", "cirrus cluster init", "cirrus node invite"],
     varying: &["cirrus usage", "cirrus audit", "cirrus erase-user"],
 };
 
-const PAGES: [Page; 16] = [
+const CONTAINERS: Page = Page {
+    name: "docs/containers.md",
+    nodes: 0,
+    shards: 0,
+    // These need Docker or Kubernetes. scripts/check-containers takes the same steps without them.
+    untyped: &["docker", "export", "cirrus get", "curl", "cd", "helm", "kubectl"],
+    varying: &[],
+};
+
+const PAGES: [Page; 17] = [
+    CONTAINERS,
     SECURITY,
     BACKUPS,
     HISTORY,
