@@ -1,0 +1,28 @@
+name: Long checks
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+  workflow_call:
+permissions:
+  contents: read
+
+jobs:
+  all:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/cache@v4
+        with:
+          # These take longest to compile, and rarely change.
+          path: |
+            ~/.cache/cirrus/rocksdb
+            ~/.cache/cirrus/releases
+          key: ${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'CHANGELOG.md', 'scripts/build-rocksdb') }}
+          restore-keys: ${{ runner.arch }}-
+      # For Kubernetes, Helm and the other programs of scripts/check-containers.
+      - uses: mamba-org/setup-micromamba@v2
+      - run: scripts/test --all
+      - run: scripts/check-dependencies
+        if: ${{ !cancelled() }}
