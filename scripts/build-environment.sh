@@ -35,19 +35,24 @@ has_python_venv() {
 }
 
 # Installs the programs and libraries that a build needs. The argument "package" adds those for making packages, and "test" adds those for
-# the tests. "python" only installs those for the Python package, which does not contain RocksDB. "cost" adds Valgrind.
+# the tests. "python" only installs those for the Python package, which does not contain RocksDB. "cost" adds Valgrind, and
+# "containers" what scripts/check-containers needs.
 install_missing() {
     local packages=()
     has_cpp_compiler || packages+=(g++)
     [[ ${1:-} == python ]] || has_libclang || packages+=(libclang-dev)
-    if [[ ${1:-} == test || ${1:-} == package ]]; then
+    if [[ ${1:-} == containers ]]; then
+        PATH=$PATH:/usr/sbin command -v ip >/dev/null || packages+=(iproute2)
+        command -v openssl >/dev/null || packages+=(openssl)
+    fi
+    if [[ ${1:-} == test || ${1:-} == package || ${1:-} == containers ]]; then
         command -v python3 >/dev/null || packages+=(python3)
         command -v dpkg-shlibdeps >/dev/null || packages+=(dpkg-dev)
     fi
     if [[ ${1:-} == test || ${1:-} == python ]]; then
         has_python_venv || packages+=(python3 python3-venv)
     fi
-    if [[ ${1:-} == test ]]; then
+    if [[ ${1:-} == test || ${1:-} == containers ]]; then
         command -v curl >/dev/null || packages+=(curl)
     fi
     if [[ ${1:-} == cost ]]; then

@@ -1,0 +1,28 @@
+"""A node stays within its container's memory, however much data it has."""
+
+import json
+import unittest
+
+from container import CIRRUS, Container, new_volume
+from host import Network, new_directory, run, say, until
+
+KEYS, VALUE_BYTES = 1_000_000, 2_000
+
+
+class Memory(unittest.TestCase):
+    def test_a_node_with_512_mb_survives_the_benchmark_on_2_gb(self):
+        volume = new_volume("/var/lib/cirrus")
+        mounts = [(volume, "/var/lib/cirrus", False)]
+        node = Container(Network(), new_directory() / "log", mounts=mounts, memory_bytes=512_000_000)
+        self.addCleanup(node.stop, "KILL")
+        until("the node is healthy", node.is_healthy)
+        bench = [CIRRUS, "bench", "kv", "--keys", KEYS, "--value-bytes", VALUE_BYTES, "--seconds", 20, "-o", "json"]
+        bench += ["--endpoints", f"{node.network.address}:7100", "--credentials", volume / "data/admin"]
+        for options in [["--op", "mixed"], ["--op", "put", "--mode", "pipeline"], ["--op", "ycsb-e", "--skip-load"]]:
+            done = run(*bench, *options, check=False)
+            self.assertIsNone(node.exit_code(), node.log.read_text())
+            self.assertEqual(done.returncode, 0, done.stderr)
+            self.assertEqual(json.loads(done.stdout)["errors"], 0, done.stdout)
+            kinds = node.statistics()["memory"]["raw"]
+            say(f"after {' '.join(options)}, the node has {kinds.get('anon', kinds.get('rss')) >> 20} MiB besides cached files")
+        self.assertTrue(node.is_healthy())
