@@ -64,6 +64,7 @@ class Compose(unittest.TestCase):
         outside = ["--credentials", copy, "--endpoints", f"{self.running['cirrus-2'].network.address}:7100"]
         for number in range(8):
             run(CIRRUS, "put", f"key-{number}", "value", *outside)
+        run(CIRRUS, "bench", "kv", "--op", "get", "--keys", 100, "--seconds", 1, *outside)
         host.resolvers[:] = names
         self.down()
 

@@ -70,6 +70,8 @@ pub(crate) struct CirrusDriver {
     client: Client,
     /// The connections for pipelines, by node address. Each is opened when it is first used.
     channels: Vec<(String, Vec<Connection>)>,
+    /// Whether these include every node.
+    reaches_all: bool,
     /// For further connections.
     config: ClientConfig,
     refresher: JoinHandle<()>,
@@ -99,11 +101,17 @@ impl CirrusDriver {
         })
         .await?;
         let authorized = |channel| Connection::new(channel, config.authorization.clone());
-        let mut channels = Vec::new();
+        let (mut channels, mut reaches_all) = (Vec::new(), true);
         for address in client.raw().addresses() {
+            // From outside a container's network, only the endpoints may be reachable. They forward the requests.
+            if client.admin().status_of(&address).await.is_err() {
+                reaches_all = false;
+                continue;
+            }
             let all = grpc::connections(&config.connector, &address, connections)?;
             channels.push((address, all.into_iter().map(authorized).collect()));
         }
+        anyhow::ensure!(!channels.is_empty(), "no node answers");
         let refreshed = client.clone();
         let refresher = tokio::spawn(async move {
             loop {
@@ -112,7 +120,7 @@ impl CirrusDriver {
                 drop(refreshed.raw().refresh().await);
             }
         });
-        Ok(CirrusDriver { client, channels, config, refresher, script_us: Arc::default() })
+        Ok(CirrusDriver { client, channels, reaches_all, config, refresher, script_us: Arc::default() })
     }
 
     /// Returns a clone of the client that all sessions share.
@@ -157,7 +165,7 @@ impl Driver for CirrusDriver {
             all += Duration::from_micros(asked.ok()?.ok()?.into_inner().process_cpu_us);
         }
         let scripts = Duration::from_micros(self.script_us.load(Relaxed));
-        Some(ServerTime { all, scripts })
+        self.reaches_all.then_some(ServerTime { all, scripts })
     }
 }
 

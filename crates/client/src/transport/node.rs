@@ -21,6 +21,8 @@ pub(crate) struct Node {
     next: AtomicUsize,
     /// Whether the node could not be reached, or stopped answering. Other nodes are preferred until it answers again.
     suspect: Arc<AtomicBool>,
+    /// Whether a connection to it has ever worked.
+    was_reached: AtomicBool,
     config: Arc<ClientConfig>,
     cluster: ClusterName,
 }
@@ -46,6 +48,7 @@ impl Node {
             slots: (0..config.connections_per_node.max(1)).map(|_| Slot::default()).collect(),
             next: AtomicUsize::new(0),
             suspect: Arc::new(AtomicBool::new(false)),
+            was_reached: AtomicBool::new(false),
             config: Arc::clone(config),
             cluster: Arc::clone(cluster),
         }
@@ -58,6 +61,10 @@ impl Node {
 
     pub(crate) fn is_suspect(&self) -> bool {
         self.suspect.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn was_reached(&self) -> bool {
+        self.was_reached.load(Ordering::Relaxed)
     }
 
     /// Clears `suspect`. Called when the node has answered.
@@ -95,6 +102,7 @@ impl Node {
             Ok(connection) => {
                 *slot.connection.write() = Some(connection.clone());
                 *last_failure = None;
+                self.was_reached.store(true, Ordering::Relaxed);
                 self.suspect.store(false, Ordering::Relaxed);
                 Ok(connection)
             }

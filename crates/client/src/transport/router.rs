@@ -3,6 +3,9 @@
 //! The client learns the shards' leaders from `Cluster.Status` and, between refreshes, from hints in the nodes' answers. This information
 //! need not be correct, since every node forwards requests to the leader that it knows. If the client has the wrong leader, the request
 //! takes one more hop. If the client knows no leader, it picks any node that seems to be up.
+//!
+//! Behind a container's published port, the addresses that nodes advertise may lead nowhere, or to another cluster. So the client prefers
+//! nodes that it has reached before, and reaches a cluster's only node where it first did.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,6 +55,8 @@ struct Table {
     nodes: BTreeMap<String, Arc<Node>>,
     /// The same nodes as a list, to use them in turn.
     order: Vec<Arc<Node>>,
+    /// If the cluster has one node: the address that it advertises, and the node that stands for it.
+    only_node: Option<(String, Arc<Node>)>,
 }
 
 impl Table {
@@ -68,9 +73,14 @@ impl Table {
         self.leaders.get(self.shard(route)?)?.as_ref()
     }
 
+    fn known(&self, address: &str) -> Option<Arc<Node>> {
+        let only = self.only_node.as_ref().filter(|(advertised, _)| advertised == address);
+        only.map(|(_, node)| node).or_else(|| self.nodes.get(address)).cloned()
+    }
+
     fn node(&mut self, address: &str, config: &Arc<ClientConfig>, cluster: &ClusterName) -> Arc<Node> {
-        if let Some(node) = self.nodes.get(address) {
-            return Arc::clone(node);
+        if let Some(node) = self.known(address) {
+            return node;
         }
         let node = Arc::new(Node::new(address, config, cluster));
         self.nodes.insert(address.to_owned(), Arc::clone(&node));
@@ -95,6 +105,7 @@ impl Router {
             leaders: Vec::new(),
             nodes: BTreeMap::new(),
             order: Vec::new(),
+            only_node: None,
         };
         for endpoint in &config.endpoints {
             let address = address_of(endpoint);
@@ -128,7 +139,8 @@ impl Router {
         let count = table.order.len();
         let in_turn = || (0..count).map(|offset| &table.order[(start.wrapping_add(offset)) % count]);
         let chosen = in_turn()
-            .find(|node| !avoided(node) && !node.is_suspect())
+            .find(|node| !avoided(node) && !node.is_suspect() && node.was_reached())
+            .or_else(|| in_turn().find(|node| !avoided(node) && !node.is_suspect()))
             .or_else(|| in_turn().find(|node| !avoided(node)))
             .or_else(|| in_turn().next());
         Arc::clone(chosen.expect("invariant: a router has at least one endpoint"))
@@ -154,8 +166,8 @@ impl Router {
 
     /// Returns the node at `address`, even if the shard map does not contain it.
     pub(crate) fn node(&self, address: &str) -> Arc<Node> {
-        if let Some(node) = self.table.read().nodes.get(address) {
-            return Arc::clone(node);
+        if let Some(node) = self.table.read().known(address) {
+            return node;
         }
         self.table.write().node(address, &self.config, &self.cluster)
     }
@@ -246,6 +258,12 @@ impl Router {
                     node.answered();
                     let answer = answer.message;
                     if self.is_of_cluster(&answer) {
+                        self.table.write().only_node = match &answer.nodes[..] {
+                            [only] if only.node_id == answer.answering_node_id => {
+                                Some((only.address.clone(), Arc::clone(node)))
+                            }
+                            _ => None,
+                        };
                         answers.push(answer);
                     }
                 }
