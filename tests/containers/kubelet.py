@@ -71,9 +71,10 @@ class Kubelet:
             return None
         spec = self._services[service]
         pods = [each for each in list(self.pods.values()) if spec["selector"].items() <= each.labels.items() and each.network]
-        pods = [each for each in pods if spec.get("publishNotReadyAddresses") or each.is_ready and not each.deleted.is_set()]
+        pods = [each for each in pods if spec.get("publishNotReadyAddresses") or each.is_ready]
         if not pod:
-            return pods and random.choice(pods).network.address
+            # Like kube-proxy, use terminating pods only if there are no others.
+            return pods and random.choice([each for each in pods if not each.deleted.is_set()] or pods).network.address
         if self._names.get(name, (0,))[0] < time.monotonic():
             found = [each.network.address for each in pods if [each.spec.get("hostname"), each.spec.get("subdomain")] == [*pod, service]]
             self._names[name] = (time.monotonic() + NAME_CACHE_S, found and found[0])
@@ -155,8 +156,8 @@ class Pod:
         return {}
 
     def _field(self, reference):
-        path = reference["fieldRef"]["fieldPath"].removeprefix("metadata.")
-        return self.labels.get(path.split("'")[1], "") if path.startswith("labels") else self._metadata[path]
+        field, key = re.fullmatch(r"metadata\.(\w+)(?:\['(.*)'])?", reference["fieldRef"]["fieldPath"]).groups()
+        return self._metadata[field].get(key, "") if key else self._metadata[field]
 
     def _run(self, spec, volumes):
         """Runs a container to its end, and returns whether it succeeded. No container of the chart should need a restart."""

@@ -159,6 +159,16 @@ class Chart(unittest.TestCase):
         for name in ["cirrus-0", "cirrus-1", "cirrus-2"]:
             run("kubectl", "delete", "pod", name)
             self.settle([1, 2, 3])
+        say("all pods are deleted at once")
+        earlier = [pod for pod in self.kubelet.pods.values() if "hostname" in pod.spec]
+        self.plane.request("DELETE", "pods?labelSelector=app.kubernetes.io/component=node")
+        self.until("all have stopped", lambda: self.count_stopped(earlier) == 3)
+        self.settle([1, 2, 3])
+
+    def count_stopped(self, pods):
+        running = [pod for pod in list(self.kubelet.pods.values()) if "hostname" in pod.spec and pod.container]
+        self.assertGreaterEqual(sum(pod.container.exit_code() is None for pod in running), 2, "two nodes are down")
+        return sum(pod.container.exit_code() is not None for pod in pods)
 
     def scale_with_helm(self):
         say("3, 5, 3 with Helm")
@@ -167,6 +177,8 @@ class Chart(unittest.TestCase):
         self.settle([1, 2, 3, 4, 5])
         self.assertNotEqual(self.helm("replicas=1", check=False).returncode, 0)
         self.assertIn("too few for 3 replicas", self.log("cirrus-pre-upgrade-*"))
+        self.assertNotEqual(self.helm("replicas=5,config.log.formt=json", check=False).returncode, 0)
+        self.assertIn("formt", self.log("cirrus-pre-upgrade-*"))
         self.settle([1, 2, 3, 4, 5])
         self.helm("replicas=3")
         self.settle([1, 2, 3])
@@ -184,8 +196,16 @@ class Chart(unittest.TestCase):
         self.settle([1, 2, 3])
 
     def replace_the_secret_and_lose_a_volume(self):
-        say("a volume is lost")
+        say("the Secret is revoked and lost, and then a volume")
+        self.cirrus("account", "revoke", "admin")
+        self.assertNotEqual(self.helm("replicas=3", check=False).returncode, 0)
+        self.assertIn("cirrus kubernetes credentials", self.log("cirrus-pre-upgrade-*"))
+        run("kubectl", "delete", "secret", "cirrus-admin")
+        run("kubectl", "delete", "jobs", "--all")
+        run("kubectl", "apply", "-f", "-", stdin=run("helm", "template", "cirrus", CHART, "--no-hooks", "-s", "templates/jobs.yaml").stdout)
+        self.until("the Job waits", lambda: "does not reach them: it does not exist" in self.log("cirrus-setup-*"))
         run("kubectl", "replace", "--force", "-f", "-", stdin=self.cirrus("kubernetes", "credentials", "cirrus"))
+        run("kubectl", "delete", "jobs", "--all")
         self.lose_volumes("cirrus-0")
         self.settle([1, 2, 3])
 

@@ -3,7 +3,7 @@ replicas: 3
 
 image:
   # The chart of a release names the image of that release here.
-  repository: cirrus
+  repository: localhost/cirrus
   # Empty: the chart's version.
   tag: ""
   pullPolicy: IfNotPresent

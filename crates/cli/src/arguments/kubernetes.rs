@@ -43,13 +43,16 @@ pub(crate) enum KubernetesCommand {
         #[arg(long, value_name = "FILE", default_value = "/dev/stderr")]
         log: PathBuf,
     },
-    /// Check that the cluster can go to this version, and remove the nodes of the pods that will end. A hook of Helm runs this.
+    /// Check the new version and its settings, and drain the nodes of the pods that will end. A hook of Helm runs this.
     PreUpgrade {
         /// The StatefulSet.
         name: String,
         /// The number of pods after the upgrade.
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100))]
         replicas: u64,
+        /// The nodes' new configuration file.
+        #[arg(long, value_name = "FILE")]
+        config: Option<PathBuf>,
     },
 }
 

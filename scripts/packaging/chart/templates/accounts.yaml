@@ -1,6 +1,12 @@
 {{- $name := include "cirrus.name" . -}}
-{{- /* A node only asks how many pods there will be. The Job only writes the two objects with the credentials. */ -}}
-{{- $nodeRules := list (dict "apiGroups" (list "apps") "resources" (list "statefulsets") "resourceNames" (list $name) "verbs" (list "get")) -}}
+{{- /* A node only asks which pods stop, and takes its turn. The Job only writes the two objects with the credentials. */ -}}
+{{- $pods := list -}}
+{{- range until 100 }}{{ $pods = append $pods (printf "%s-%d" $name .) }}{{ end -}}
+{{- $nodeRules := list
+  (dict "apiGroups" (list "apps") "resources" (list "statefulsets") "resourceNames" (list $name) "verbs" (list "get"))
+  (dict "apiGroups" (list "") "resources" (list "pods") "resourceNames" $pods "verbs" (list "get"))
+  (dict "apiGroups" (list "coordination.k8s.io") "resources" (list "leases") "resourceNames" (list (print $name "-stop")) "verbs" (list "get" "patch"))
+-}}
 {{- $write := dict "apiGroups" (list "") "verbs" (list "get" "create" "patch") -}}
 {{- $secret := merge (dict "resources" (list "secrets") "resourceNames" (list (print $name "-admin"))) $write -}}
 {{- $configMap := merge (dict "resources" (list "configmaps") "resourceNames" (list (print $name "-ca"))) $write -}}
@@ -10,6 +16,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ $account }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "cirrus.labels" $ | nindent 4 }}
   {{- if eq $account $name }}
   annotations: {{ toJson $.Values.serviceAccount.annotations }}
@@ -19,13 +26,18 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $account }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "cirrus.labels" $ | nindent 4 }}
-rules: {{- toYaml $rules | nindent 2 }}
+rules:
+  {{- range $rules }}
+  - {{ toJson . }}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $account }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "cirrus.labels" $ | nindent 4 }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $account }} }
 subjects:

@@ -14,7 +14,7 @@ containers:
       - setup
       - {{ $name }}
       - --founders={{ $founders }}
-      - --endpoints={{ $founders }}
+      - --endpoints={{ include "cirrus.seeds" . }}
       {{- if .Values.backup.url }}
       - {{ print "--backup-url=" .Values.backup.url | quote }}
       - {{ print "--backup-every=" .Values.backup.every | quote }}
@@ -29,6 +29,7 @@ kind: Job
 metadata:
   # A Job cannot be changed, so other settings make another one.
   name: {{ $name }}-setup-{{ include "cirrus.setup" . | sha256sum | trunc 8 }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "cirrus.labels" . | nindent 4 }}
 spec:
   template:
@@ -40,6 +41,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ $name }}-pre-upgrade
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "cirrus.labels" . | nindent 4 }}
   annotations:
     helm.sh/hook: pre-upgrade,pre-rollback
@@ -50,6 +52,8 @@ spec:
   template:
     metadata:
       labels: {{- include "cirrus.labels" . | nindent 8 }}
+      annotations:
+        cirrus/config: {{ include "cirrus.config" .Values.config | quote }}
     spec:
       {{- include "cirrus.pod" . | nindent 6 }}
       automountServiceAccountToken: false
@@ -64,8 +68,14 @@ spec:
             - {{ $name }}
             - --replicas={{ .Values.replicas }}
             - --credentials=/etc/cirrus/admin
-            - --endpoints={{ include "cirrus.addresses" (list . 3) }}
-          volumeMounts: [{ name: admin, mountPath: /etc/cirrus/admin, readOnly: true }]
+            - --endpoints={{ include "cirrus.seeds" . }}
+            - --config=/etc/cirrus/config/cirrus.toml
+          volumeMounts:
+            - { name: admin, mountPath: /etc/cirrus/admin, readOnly: true }
+            - { name: config, mountPath: /etc/cirrus/config, readOnly: true }
+            - { name: tmp, mountPath: /tmp }
       volumes:
+        - {{ include "cirrus.configVolume" . }}
+        - { name: tmp, emptyDir: {} }
         # Argo CD also runs this hook before the first installation.
         - { name: admin, secret: { secretName: {{ $name }}-admin, optional: true } }

@@ -1,11 +1,12 @@
 {{- $name := include "cirrus.name" . -}}
 {{- $job := printf "%s/%s" .Release.Namespace $name -}}
-{{- $labels := merge (include "cirrus.labels" . | fromYaml) .Values.monitoring.labels -}}
+{{- $labels := merge (include "cirrus.labels" . | fromYaml) (.Values.monitoring.labels | default dict) -}}
 {{- if .Values.monitoring.serviceMonitor }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{ toJson $labels }}
 spec:
   selector:
@@ -31,6 +32,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{ toJson $labels }}
 spec: {{- toYaml $rules | nindent 2 }}
 {{- end }}

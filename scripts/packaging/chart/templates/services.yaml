@@ -4,6 +4,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "cirrus.labels" . | nindent 4 }}
   annotations: {{ toJson .Values.service.annotations }}
 spec:
@@ -18,6 +19,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-nodes
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "cirrus.nodeLabels" . | nindent 4 }}
 spec:
   clusterIP: None

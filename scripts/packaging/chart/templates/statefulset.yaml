@@ -1,21 +1,11 @@
 {{- $name := include "cirrus.name" . -}}
-{{- /* These never change, so that growing and shrinking restart no pod. */ -}}
-{{- $firstNodes := include "cirrus.addresses" (list . 3) -}}
 {{- $service := printf "%s.%s" $name .Release.Namespace -}}
 {{- $hosts := list $name $service (printf "%s.svc" $service) (printf "%s.svc.%s" $service .Values.clusterDomain) -}}
-{{- $config := include "cirrus.config" .Values.config -}}
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: {{ $name }}-config
-  labels: {{- include "cirrus.labels" . | nindent 4 }}
-data:
-  cirrus.toml: {{ $config | quote }}
----
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "cirrus.labels" . | nindent 4 }}
 spec:
   replicas: {{ .Values.replicas }}
@@ -26,8 +16,8 @@ spec:
     matchLabels: {{- include "cirrus.nodeLabels" . | nindent 6 }}
   template:
     metadata:
-      labels: {{ merge (include "cirrus.nodeLabels" . | fromYaml) .Values.podLabels | toJson }}
-      annotations: {{ merge (dict "checksum/config" (sha256sum $config)) .Values.podAnnotations | toJson }}
+      labels: {{ merge (include "cirrus.nodeLabels" . | fromYaml) (.Values.podLabels | default dict) | toJson }}
+      annotations: {{ merge (dict "cirrus/config" (include "cirrus.config" .Values.config)) (.Values.podAnnotations | default dict) | toJson }}
     spec:
       {{- include "cirrus.pod" . | nindent 6 }}
       serviceAccountName: {{ $name }}
@@ -49,19 +39,20 @@ spec:
       initContainers:
         - name: enroll
           {{- include "cirrus.client" . | nindent 10 }}
-          args: [kubernetes, enroll, --credentials, /etc/cirrus/admin, --endpoints, {{ $firstNodes | quote }}]
+          args: [kubernetes, enroll, --credentials, /etc/cirrus/admin, --endpoints, {{ include "cirrus.seeds" . | quote }}]
           env:
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
           volumeMounts:
             - { name: data, mountPath: /var/lib/cirrus }
             - { name: admin, mountPath: /etc/cirrus/admin, readOnly: true }
+            - { name: tmp, mountPath: /tmp }
       containers:
         - name: cirrus
           {{- include "cirrus.container" . | nindent 10 }}
           args:
             - serve
             - --advertise=$(POD_NAME).{{ include "cirrus.domain" . }}:7100
-            - --join={{ $firstNodes }}
+            - --join={{ include "cirrus.seeds" . }}
             - --config=/etc/cirrus/config/cirrus.toml
           env:
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
@@ -69,7 +60,7 @@ spec:
             - { name: CIRRUS_ZONE, valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } } }
             - { name: CIRRUS_LISTEN, value: "{{ .Values.listenHost }}:7100" }
             - { name: CIRRUS_HTTP_LISTEN, value: "{{ .Values.listenHost }}:7180" }
-            - { name: CIRRUS_HTTP_HOSTS, value: {{ concat $hosts .Values.service.hosts | join "," | quote }} }
+            - { name: CIRRUS_HTTP_HOSTS, value: {{ concat $hosts (.Values.service.hosts | default list) | join "," | quote }} }
             # Commands in this container act as the node.
             - { name: CIRRUS_CREDENTIALS, value: /var/lib/cirrus/data/tls }
             {{- range .Values.env }}
@@ -95,7 +86,7 @@ spec:
       volumes:
         # The Job creates this Secret, and the pods wait for it.
         - { name: admin, secret: { secretName: {{ $name }}-admin } }
-        - { name: config, configMap: { name: {{ $name }}-config } }
+        - {{ include "cirrus.configVolume" . }}
         - { name: tmp, emptyDir: {} }
         {{- range .Values.volumes }}
         - {{ toJson . }}
@@ -115,8 +106,17 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "cirrus.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
   selector:
     matchLabels: {{- include "cirrus.nodeLabels" . | nindent 6 }}
+---
+# Pods that are deleted together take turns with this.
+apiVersion: coordination.k8s.io/v1
+kind: Lease
+metadata:
+  name: {{ $name }}-stop
+  namespace: {{ $.Release.Namespace | quote }}
+  labels: {{- include "cirrus.labels" . | nindent 4 }}

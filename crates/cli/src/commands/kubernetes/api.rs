@@ -82,7 +82,7 @@ impl Api {
         self.patch(object, "?fieldManager=cirrus&force=true", "apply-patch+yaml").await
     }
 
-    /// Changes the given fields of an object, and removes those that are null.
+    /// Changes the given fields of an object, and removes those that are null. With a `resourceVersion`, fails if that is outdated.
     pub(super) async fn merge(&self, object: &Value) -> Result<Value, ApiError> {
         self.patch(object, "", "merge-patch+json").await
     }
@@ -93,7 +93,11 @@ impl Api {
     }
 
     fn url(&self, kind: &str, name: &str) -> String {
-        let group = if kind == "StatefulSet" { "apis/apps" } else { "api" };
+        let group = match kind {
+            "StatefulSet" => "apis/apps",
+            "Lease" => "apis/coordination.k8s.io",
+            _ => "api",
+        };
         format!("{}/{group}/v1/namespaces/{}/{}s/{name}", self.origin, self.namespace, kind.to_lowercase())
     }
 

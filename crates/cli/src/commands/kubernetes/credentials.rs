@@ -7,19 +7,23 @@
 
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use cirrus_access::ADMINISTRATOR;
 use cirrus_client::v1::IssueCertificateRequest;
-use cirrus_tls::{Files, NewKey};
+use cirrus_tls::{Files, NewKey, Tls};
 use serde_json::{Map, Value, json};
 use tempfile::TempDir;
+use tokio::time::timeout;
 
 use crate::arguments::Global;
 use crate::failure::CommandError;
-use crate::first_certificates::UNATTENDED_LIFETIME_MS;
+use crate::first_certificates::{self, UNATTENDED_LIFETIME_MS};
 use crate::output;
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn secret_name(stateful_set: &str) -> String {
     format!("{stateful_set}-admin")
@@ -57,6 +61,27 @@ pub(super) fn decode(secret: &Value) -> io::Result<TempDir> {
         std::fs::write(directory.path().join(name), contents)?;
     }
     Ok(directory)
+}
+
+/// Whether a node answers at one of the endpoints, whatever it thinks of this command's credentials. A proxy that only accepts the
+/// connection does not count, so this trusts a made-up authority, and sees whether a handshake fails over the node's certificate.
+pub(super) async fn any_node_runs(global: &Global) -> Result<bool, CommandError> {
+    let directory = TempDir::new()?;
+    let files = Files::at(directory.path());
+    files.trust(&first_certificates::new_authority(None)?.trusted())?;
+    let connector = Tls::load(files)?.client_connector();
+    let tried = global.target()?.endpoints.iter().map(|address| timeout(HANDSHAKE_TIMEOUT, connector.connect(address)));
+    let outcomes = futures::future::join_all(tried).await;
+    Ok(outcomes.iter().any(|outcome| matches!(outcome, Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData)))
+}
+
+/// Returns the error for a cluster that runs, but cannot be used with the Secret.
+pub(super) fn refused(stateful_set: &str, problem: &str) -> CommandError {
+    CommandError::local(format!(
+        "nodes run, but the Secret {} does not reach them: {problem}. If it is lost or outdated, renew it with `kubectl exec \
+         {stateful_set}-0 -c cirrus -- cirrus kubernetes credentials {stateful_set} | kubectl replace --force -f -`",
+        secret_name(stateful_set)
+    ))
 }
 
 /// Prints both objects with a new certificate, for after a rotation of the authority, or the loss of the Secret.

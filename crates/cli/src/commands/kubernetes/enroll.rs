@@ -2,7 +2,7 @@
 //!
 //! | the volume | the Secret | what happens |
 //! | --- | --- | --- |
-//! | belongs to a member | anything | nothing |
+//! | belongs to a member, or to another cluster | anything | nothing |
 //! | belongs to a removed node | anything | its data is set aside, and it counts as new |
 //! | is new | has the authority's key | the pod signs its own certificate, and waits for `setup` |
 //! | is new | lacks it | the pod gets a certificate from the cluster, however long that takes |
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use cirrus_client::v1::{EnrollRequest, InviteNodeRequest};
 use cirrus_client::{Client, ClientError};
-use cirrus_tls::{Files, NewKey};
+use cirrus_tls::{Certificate, Files, NewKey, Tls};
 
 use super::pod::Pod;
 use super::{credentials, persist};
@@ -26,20 +26,35 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(global: &Global, pod: &Pod, data_dir: &Path) -> Result<(), CommandError> {
     let files = Files::at(data_dir.join("tls"));
+    let secret = global.target()?.credentials.clone().ok_or_else(|| CommandError::local("--credentials is missing"))?;
+    let administrator = Tls::load(Files::at(&secret))?.certificate();
+    let expected = administrator.as_ref().and_then(Certificate::cluster_id);
     match cirrus_server::directory_owner(data_dir)? {
+        // Either of the two may be the wrong one, so the node starts. Nodes of different clusters refuse each other.
+        Some((cluster_id, node_id)) if Some(cluster_id.as_str()) != expected => {
+            return Ok(output::line(format!(
+                "This volume has node {node_id} of cluster {cluster_id}, but the Secret is for another one. If the volume is left from an \
+                 earlier cluster, delete its claim and this pod. Otherwise, renew the Secret with `cirrus kubernetes credentials`."
+            ))?);
+        }
         Some((_, node_id)) if was_removed(global, node_id).await => set_aside(data_dir, node_id)?,
         Some((_, node_id)) if files.has_certificate() => return Ok(output::line(format!("This is node {node_id}."))?),
         _ => {}
     }
     // A certificate from an interrupted start may be that of a cluster which never came to be.
     remove_directory(files.path())?;
-    let secret = global.target()?.credentials.clone().ok_or_else(|| CommandError::local("--credentials is missing"))?;
     let node_id = persist(async || match Files::at(&secret).authority()? {
         Some(authority) => {
             first_certificates::write_node(&authority, pod.node_id(&[]), &files)?;
             Ok(pod.node_id(&[]))
         }
-        None => join(&global.client().await.map_err(|error| unreached(error, pod))?, pod, &files).await,
+        None => match global.client().await {
+            Ok(client) => join(&client, pod, &files).await,
+            Err(error) if credentials::any_node_runs(global).await? => {
+                Err(credentials::refused(&pod.stateful_set, &error.message))
+            }
+            Err(error) => Err(unreached(error, pod)),
+        },
     });
     Ok(output::line(format!("This is node {}, with a new certificate.", node_id.await?))?)
 }
@@ -85,7 +100,7 @@ fn unreached(error: ClientError, pod: &Pod) -> CommandError {
     let secret = credentials::secret_name(&pod.stateful_set);
     CommandError::from(error).map_message(|message| {
         format!(
-            "this volume is new, and the cluster does not answer ({message}). If all its volumes are lost, uninstall the chart, delete \
+            "this volume is new, and the cluster does not answer ({message}). Only if all its volumes are lost: uninstall the chart, delete \
              the Secret {secret}, install the chart again, and restore a backup"
         )
     })

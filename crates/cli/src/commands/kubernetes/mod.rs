@@ -21,6 +21,7 @@ mod pod;
 mod pre_stop;
 mod pre_upgrade;
 mod setup;
+mod stop_lock;
 
 use std::process::ExitCode;
 
@@ -36,7 +37,9 @@ pub(super) async fn run(global: &Global, command: KubernetesCommand) -> Outcome 
         KubernetesCommand::Setup { name, founders, backups } => setup::run(global, &name, &founders, &backups).await,
         KubernetesCommand::Enroll { pod, data_dir } => enroll::run(global, &Pod::named(&pod)?, &data_dir).await,
         KubernetesCommand::PreStop { pod, log } => pre_stop::run(global, &Pod::named(&pod)?, &log).await,
-        KubernetesCommand::PreUpgrade { name, replicas } => pre_upgrade::run(global, &name, replicas).await,
+        KubernetesCommand::PreUpgrade { name, replicas, config } => {
+            pre_upgrade::run(global, &name, replicas, config.as_deref()).await
+        }
     }?;
     Ok(ExitCode::SUCCESS)
 }

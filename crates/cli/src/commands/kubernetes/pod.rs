@@ -34,6 +34,10 @@ impl Pod {
         Pod::named(address.split(['.', ':']).next()?).ok()
     }
 
+    pub(super) fn name(&self) -> String {
+        format!("{}-{}", self.stateful_set, self.ordinal)
+    }
+
     /// Returns the id of the pod's present or next node.
     pub(super) fn node_id(&self, removed_node_ids: &[u64]) -> u64 {
         let mut node_id = self.ordinal + 1;

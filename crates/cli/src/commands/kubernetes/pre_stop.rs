@@ -14,6 +14,7 @@ use reqwest::StatusCode;
 
 use super::api::{Api, ApiError};
 use super::pod::Pod;
+use super::stop_lock::StopLock;
 use crate::arguments::Global;
 use crate::commands::cluster::plan::remaining;
 use crate::commands::upgrade::obstacles_to_stopping;
@@ -96,7 +97,12 @@ impl Stop<'_> {
         }
         self.is_removing = self.is_surplus;
         if !self.is_removing {
-            return obstacles_to_stopping(client, node_id).await;
+            let lock = StopLock::find_free(&self.api, self.pod).await?;
+            let obstacles = obstacles_to_stopping(client, node_id).await?;
+            if obstacles.is_empty() {
+                lock.take(&self.api).await?;
+            }
+            return Ok(obstacles);
         }
         let plan = client.admin().get_plan().await?.plan.unwrap_or_default();
         Ok(match plan.removed_node_ids.contains(&node_id) {

@@ -23,8 +23,11 @@ pub(super) async fn run(
     let api = Api::of_this_pod()?;
     // Each attempt reads the Secret again, since an operator may have replaced it.
     persist(async || {
-        let directory = load_or_create_secret(&api, name).await?;
-        let connect = async || global.with_credentials(directory.path()).client().await;
+        let directory = load_or_create_secret(global, &api, name).await?;
+        let connect = async || match global.with_credentials(directory.path()).client().await {
+            Err(error) if credentials::any_node_runs(global).await? => Err(credentials::refused(name, &error.message)),
+            connected => Ok(connected?),
+        };
         if Files::at(directory.path()).authority()?.is_some() {
             let client = connect().await?;
             let cluster = client.admin().init_cluster(InitClusterRequest { founders: founders.to_vec() }).await?;
@@ -43,9 +46,12 @@ pub(super) async fn run(
     Ok(output::line("The setup is complete.")?)
 }
 
-async fn load_or_create_secret(api: &Api, name: &str) -> Result<TempDir, CommandError> {
+async fn load_or_create_secret(global: &Global, api: &Api, name: &str) -> Result<TempDir, CommandError> {
     if let Some(secret) = api.get("Secret", &credentials::secret_name(name)).await? {
         return Ok(credentials::decode(&secret)?);
+    }
+    if credentials::any_node_runs(global).await? {
+        return Err(credentials::refused(name, "it does not exist"));
     }
     let (authority, directory) = (first_certificates::new_authority(None)?, TempDir::new()?);
     let files = Files::at(directory.path());
