@@ -36,7 +36,7 @@ jobs:
       contents: write
       packages: write
     env:
-      IMAGE: ${{ vars.IMAGE_REGISTRY && format('{0}/{1}', vars.IMAGE_REGISTRY, github.repository) || 'cirrus' }}
+      IMAGE: ${{ vars.IMAGE_REGISTRY && format('{0}/{1}', vars.IMAGE_REGISTRY, github.repository) || 'localhost/cirrus' }}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/download-artifact@v4

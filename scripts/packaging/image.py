@@ -56,7 +56,7 @@ def layer(user):
     """Returns the files as a tar archive. The image's user owns what is in /var/lib, and root everything else."""
 
     def without_this_machine(entry):
-        entry.uid, entry.gid = map(int, user.split(":")) if entry.name.startswith("var/lib/cirrus") else (0, 0)
+        entry.uid, entry.gid = int(user.split(":")[0]) if entry.name.startswith("var/lib/cirrus") else 0, 0
         entry.uname = entry.gname = ""
         entry.mtime = 0
         return entry
@@ -96,7 +96,8 @@ layer_blob = add_blob("layer.v1.tar+gzip", gzip.compress(tar, level, mtime=0))
 config_blob = add_blob("config.v1+json", encode({**system, "config": config, "rootfs": {"type": "layers", "diff_ids": [digest(tar)]}}))
 manifest = {"schemaVersion": 2, "mediaType": MEDIA_TYPE + "manifest.v1+json", "config": config_blob, "layers": [layer_blob]}
 # Podman and containerd take the image's name from the annotation, and Docker from manifest.json.
-name = f"cirrus:{version}"
+# With a host in the name, all of them agree on it, and none ever pulls a stranger's image instead.
+name = f"localhost/cirrus:{version}"
 listed = {**add_blob("manifest.v1+json", encode(manifest)), "platform": system, "annotations": {"org.opencontainers.image.ref.name": name}}
 files["index.json"] = encode({"schemaVersion": 2, "mediaType": MEDIA_TYPE + "index.v1+json", "manifests": [listed]})
 files["manifest.json"] = encode([{"Config": path_of(config_blob), "RepoTags": [name], "Layers": [path_of(layer_blob)]}])

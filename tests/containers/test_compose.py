@@ -28,12 +28,14 @@ class Compose(unittest.TestCase):
         return self.running[name]
 
     def up(self):
-        """Returns the exit code and the output of the service `init`."""
+        """Returns the exit code and the output of the last node's hook."""
         self.assertEqual(self.start("certificates").wait(), 0)
         for name in NODES:
             self.start(name)
-        init = self.start("init")
-        return init.wait(), init.log.read_text()
+        last = self.running[NODES[-1]]
+        until("the last node runs", lambda: "listening" in last.log.read_text())
+        hook = last.execute(*self.services[NODES[-1]]["post_start"][0]["command"], check=False)
+        return hook.returncode, hook.stdout + hook.stderr
 
     def down(self):
         while self.running:
@@ -59,13 +61,12 @@ class Compose(unittest.TestCase):
         self.cirrus("cluster", "verify")
 
         # Outside, only the published ports lead to the nodes, and not the names that these advertise.
-        names, host.resolvers[:] = host.resolvers[:], []
         copy = shutil.copytree(self.volumes["certs"] / "admin", new_directory() / "admin")
-        outside = ["--credentials", copy, "--endpoints", f"{self.running['cirrus-2'].network.address}:7100"]
+        outside = ["unshare", "--mount", "sh", "-c", 'mount --bind /dev/null /etc/resolv.conf && exec "$0" "$@"', CIRRUS]
+        outside += ["--credentials", copy, "--endpoints", f"{self.running['cirrus-2'].network.address}:7100"]
         for number in range(8):
-            run(CIRRUS, "put", f"key-{number}", "value", *outside)
-        run(CIRRUS, "bench", "kv", "--op", "get", "--keys", 100, "--seconds", 1, *outside)
-        host.resolvers[:] = names
+            run(*outside, "put", f"key-{number}", "value")
+        run(*outside, "bench", "kv", "--op", "get", "--keys", 100, "--seconds", 1)
         self.down()
 
         self.volumes = {"certs": self.volumes["certs"]}

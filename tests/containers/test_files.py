@@ -18,6 +18,12 @@ class Files(unittest.TestCase):
         for mistake in ["replicas=2", "replica=5", "backup.url=backups"]:
             self.assertNotEqual(run("helm", "template", PACKAGING / "chart", "--set", mistake, check=False).returncode, 0, mistake)
 
+    def test_every_object_is_in_the_releases_namespace_and_values_may_be_null(self):
+        values = "monitoring.alerts=true,monitoring.serviceMonitor=true,podLabels=null,service.hosts=null,config.shards=null"
+        rendered = run("helm", "template", PACKAGING / "chart", "--namespace", "shop", "--set", values).stdout
+        self.assertEqual(rendered.count('\n  namespace: "shop"'), rendered.count("\nkind: "))
+        self.assertNotIn("shards", rendered)
+
     def test_prometheus_reads_the_charts_alerts(self):
         shown = ["--set", "monitoring.alerts=true", "--show-only", "templates/monitoring.yaml", "--namespace", "shop"]
         rules = run("helm", "template", "cirrus", PACKAGING / "chart", *shown).stdout.split("\nspec:\n")[1]
@@ -38,6 +44,7 @@ class Files(unittest.TestCase):
         directory = new_directory()
         (directory / f"cirrus-{version}-linux-x86_64.oci.tar").symlink_to(ARCHIVE)
         self.assertNotEqual(run(PACKAGING / "complete-release", "v9.9.9", "cirrus", directory, check=False).returncode, 0)
-        self.assertIn("### ", run(PACKAGING / "complete-release", f"v{version}", "registry.example/db", directory).stdout)
+        notes = run(PACKAGING / "complete-release", f"v{version}", "registry.example/db", directory).stdout
+        self.assertTrue(notes.strip() and "## [" not in notes, notes)
         self.assertIn(f'image: "registry.example/db:{version}"', run("helm", "template", directory / f"cirrus-{version}.tgz").stdout)
         self.assertEqual(len((directory / "SHA256SUMS").read_text().splitlines()), 2)

@@ -30,7 +30,7 @@ class Image(unittest.TestCase):
         get = [CIRRUS, "get", "greeting", "--endpoints", f"{address}:7100"]
         self.assertEqual(run(*get, "--credentials", copy).stdout, "hello\n")
         # Neither command may depend on the address that the node advertises.
-        run(CIRRUS, "audit", "follow", "--until-now", *get[3:], "--credentials", copy)
+        run(CIRRUS, "audit", "follow", "--since", "1 hour ago", "--until-now", *get[3:], "--credentials", copy)
         run(CIRRUS, "bench", "kv", "--op", "get", "--keys", 100, "--seconds", 1, *get[3:], "--credentials", copy)
         self.assertIn("needs TLS", run(*get, check=False).stderr)
         self.assertIn("UNAUTHENTICATED", run(*get, "--credentials", copy / "ca.crt", check=False).stderr)

@@ -1,10 +1,10 @@
-# Three nodes with TLS on one machine. docs/containers.md explains how to use them.
+# Three nodes with TLS on one machine. docs/containers.md explains how to use them. This needs Compose 2.30 or later.
 #   docker compose up -d                         the nodes
 #   docker compose --profile monitoring up -d    also Prometheus and Grafana
 name: cirrus
 
 x-cirrus: &cirrus
-  image: ${CIRRUS_IMAGE:-cirrus:0.2.0}
+  image: ${CIRRUS_IMAGE:-localhost/cirrus:0.2.0}
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]
@@ -46,14 +46,10 @@ services:
     command: serve --advertise cirrus-3:7100 --tls-dir /var/lib/cirrus-certs/node-3
     ports: ["127.0.0.1:7103:7100", "127.0.0.1:7183:7180"]
     volumes: [data-3:/var/lib/cirrus, certs:/var/lib/cirrus-certs]
-
-  # This runs at each `up`. It cannot create a second cluster, since the nodes give up the authority's key when the first one exists.
-  init:
-    <<: *cirrus
-    command: cluster init
-    healthcheck: { disable: true }
-    volumes: [certs:/var/lib/cirrus-certs:ro]
-    depends_on: [cirrus-1, cirrus-2, cirrus-3]
+    depends_on: [cirrus-1, cirrus-2]
+    # This runs at each `up`. It cannot create a second cluster, since the nodes give up the authority's key when the first one exists.
+    post_start:
+      - command: cirrus cluster init
 
   prometheus:
     profiles: [monitoring]

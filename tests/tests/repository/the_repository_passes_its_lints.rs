@@ -118,6 +118,18 @@ fn the_readme_is_short() {
     assert!(words <= README_WORDS_MAX, "README.md has {words} words, above {README_WORDS_MAX}");
 }
 
+#[test]
+fn the_chart_and_the_compose_file_name_this_version() {
+    let version = env!("CARGO_PKG_VERSION");
+    for (file, text) in [
+        ("chart/Chart.yaml", format!("\nversion: {version}\nappVersion: {version}\n")),
+        ("compose/compose.yaml", format!("/cirrus:{version}}}")),
+    ] {
+        let contents = std::fs::read_to_string(root().join("scripts/packaging").join(file)).unwrap();
+        assert!(contents.contains(&text), "{file} lacks {text:?}");
+    }
+}
+
 /// Returns the licences that deny.toml allows.
 fn allowed_licences() -> Vec<String> {
     let rules = std::fs::read_to_string(root().join("deny.toml")).unwrap();

@@ -60,7 +60,14 @@ fn create_certificates(config: &ServerConfig) -> Result<(), CommandError> {
         return Err(CommandError::local("--auto-tls is for one node, but `join` is set: use `cirrus cert init`"));
     }
     let (authority, admin) = (first_certificates::new_authority(None)?, config.data_dir.join(ADMIN_DIRECTORY));
-    first_certificates::write_administrator(&authority, UNATTENDED_LIFETIME_MS, &Files::at(&admin))?;
+    first_certificates::write_administrator(&authority, UNATTENDED_LIFETIME_MS, &Files::at(&admin)).map_err(
+        |error| {
+            let directory = config.data_dir.display();
+            CommandError::local(format!(
+                "{error}. The node's user (65532 in the image) must be able to write to {directory}"
+            ))
+        },
+    )?;
     first_certificates::write_node(&authority, config.node_id.unwrap_or(1), &files)?;
     let admin = std::path::absolute(admin)?;
     Ok(output::line(format!(
