@@ -97,8 +97,8 @@ pub struct ServerConfig {
     pub zone: String,
     /// Keeps the way back to the previous version open after an upgrade, until `cirrus upgrade finalize` is run.
     pub preserve_downgrade: bool,
-    /// The memory that the node may use, in MiB. The defaults of its caches and buffers follow it. 0: the limit of its container or service,
-    /// if there is one.
+    /// The memory that the node may use, in MiB. The defaults of its caches and buffers follow it. 0: the limit of its container or
+    /// service, if there is one.
     pub memory_mib: u64,
     /// Number of threads that serve requests and replicate data. 0: depends on the number of processors that the node may use.
     pub worker_threads: usize,

@@ -1,6 +1,6 @@
 //! `cirrus kubernetes pre-stop`: holds a pod's end back until it does no harm. Kubernetes waits for this until the grace period is over.
 //!
-//! A readiness probe cannot do that: a StatefulSet replaces its last pod even while an earlier one is down, and removes pods without asking.
+//! A readiness probe cannot do that: a StatefulSet replaces its last pod even while an earlier one is down, and removes pods unasked.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -19,6 +19,7 @@ use crate::arguments::Global;
 use crate::commands::cluster::plan::remaining;
 use crate::commands::upgrade::obstacles_to_stopping;
 use crate::failure::CommandError;
+use crate::output;
 use crate::target::DEFAULT_ENDPOINT;
 
 const PAUSE: Duration = Duration::from_millis(500);
@@ -38,17 +39,25 @@ struct Stop<'p> {
 }
 
 pub(super) async fn run(global: &Global, pod: &Pod, log: &Path) -> Result<(), CommandError> {
-    let mut log = File::options().append(true).open(log)?;
     let mut stop = Stop { pod, api: Api::of_this_pod()?, is_surplus: false, is_removing: false, unready_since: None };
     let mut logged = String::new();
     while let Some(obstacle) = stop.obstacle(global).await {
         if obstacle != logged {
-            writeln!(log, "This node does not stop yet: {obstacle}")?;
+            report(log, &format!("This node does not stop yet: {obstacle}"));
             logged = obstacle;
         }
         tokio::time::sleep(PAUSE).await;
     }
     Ok(())
+}
+
+/// Never fails, since Kubernetes would then stop the pod at once.
+fn report(log: &Path, text: &str) {
+    if let Err(error) =
+        File::options().append(true).open(log).and_then(|mut file| file.write_all(format!("{text}\n").as_bytes()))
+    {
+        output::explain(format!("{text} ({})", output::at(log, error)));
+    }
 }
 
 impl Stop<'_> {
