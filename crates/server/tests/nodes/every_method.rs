@@ -203,6 +203,12 @@ impl Node {
         ];
         signs.into_iter().find(|(reason, sign)| text.contains(reason) || text.contains(sign)).map(|(reason, _)| reason)
     }
+
+    async fn audit_events(&self) -> Vec<AuditEvent> {
+        let kept = as_node(v1::FollowAuditRequest { since_ms: 1, denied_only: false, until_now: true });
+        let batches = AccessClient::new(self.channel.clone()).follow_audit(kept).await.unwrap().into_inner();
+        batches.map_ok(|batch| batch.events).try_concat().await.unwrap()
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -215,12 +221,12 @@ async fn every_method_is_authenticated_authorized_charged_and_audited() {
     };
     v1::procedures_client::ProceduresClient::new(node.channel.clone()).upload_library(as_node(library)).await.unwrap();
     node.change(Change::SetQuota(v1::Quota { requests_per_second: 1, ..Default::default() })).await;
-    let (methods, mut expected) = (methods(), Vec::new());
+    let methods = methods();
     for listed in [OPEN, FOR_EVERY_ACCOUNT, FOR_NO_SINGLE_USER].iter().flat_map(|list| list.split(',')) {
         assert!(methods.contains(listed), "{listed} no longer exists");
     }
     for (number, method) in methods.iter().enumerate() {
-        let user = &format!("user{number}");
+        let (user, mut expected) = (&format!("user{number}"), Vec::new());
         let anonymous = node.refusal(method, None, user).await;
         if is_in(OPEN, method) {
             // An enrolment is refused for its invitation, and not for its sender.
@@ -235,13 +241,13 @@ async fn every_method_is_authenticated_authorized_charged_and_audited() {
                     Some("PERMISSION_DENIED"),
                     "{method}"
                 );
-                expected.push((method, denied.id, false));
+                expected.push((denied.id, false));
             }
         }
         let is_users = !is_in(FOR_NO_SINGLE_USER, method);
         let allowed = if is_users { node.token("shop", user).await } else { node.token("admin", "").await };
         assert_eq!(node.refusal(method, Some(&allowed.token), user).await, None, "{method}");
-        expected.push((method, allowed.id, true));
+        expected.push((allowed.id, true));
         // An import counts with its first stored part, and this file is none. So puts use up the quota, which must stop the import.
         let (charged, deadline) =
             (if method == "Sql/Import" { "KeyValue/Put" } else { method }, Instant::now() + BOUND);
@@ -249,21 +255,13 @@ async fn every_method_is_authenticated_authorized_charged_and_audited() {
             node.refusal(charged, Some(&allowed.token), user).await;
             assert!(Instant::now() < deadline, "{method} escapes the quota");
         }
-    }
-    let kept = as_node(v1::FollowAuditRequest { since_ms: 1, denied_only: false, until_now: true });
-    let batches: Vec<_> = AccessClient::new(node.channel.clone())
-        .follow_audit(kept)
-        .await
-        .unwrap()
-        .into_inner()
-        .try_collect()
-        .await
-        .unwrap();
-    let events: Vec<AuditEvent> = batches.into_iter().flat_map(|batch| batch.events).collect();
-    for (method, token_id, allowed) in expected {
-        assert!(
-            events.iter().any(|event| event.token_id == token_id && event.allowed == allowed),
-            "{method}, allowed: {allowed}"
-        );
+        // Reading the log empties its queue, which holds fewer denials of one caller than there are methods.
+        let events = node.audit_events().await;
+        for (token_id, allowed) in expected {
+            assert!(
+                events.iter().any(|event| event.token_id == token_id && event.allowed == allowed),
+                "{method}, allowed: {allowed}"
+            );
+        }
     }
 }
