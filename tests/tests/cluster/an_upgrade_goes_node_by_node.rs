@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Result, ensure};
+use cirrus_proto::feature_level::MAX as NEW_LEVEL;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
 use cirrus_tests::command_line::{finish, provided_by};
 use cirrus_tests::outcome::TestResult;
@@ -12,6 +13,8 @@ use cirrus_tests::steady_load::SteadyLoad;
 use cirrus_tests::wait::eventually;
 
 use crate::replication::a_stop_loses_nothing::pinned;
+
+const OLD_LEVEL: u32 = NEW_LEVEL - 1;
 
 /// Starts a cluster of the last release, and returns it with that binary.
 async fn old_cluster(config: &str) -> Result<(TestCluster, PathBuf)> {
@@ -63,10 +66,10 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
         cluster.all_nodes()?.into_iter().zip(1..).map(|(node, nth)| pinned(node, nth, ends.clone())).collect();
     roll(&mut cluster, &load, &new, &["--preserve-downgrade"]).await?;
     assert!(cirrus.succeeds(&["upgrade", "status"]).await?.contains("The old version can still return"));
-    assert!(cirrus.fails(&["cluster", "pause"]).await?.contains("needs feature level 2"));
+    wait_for_level(&cluster, OLD_LEVEL).await?;
     roll(&mut cluster, &load, &old, &[]).await?;
     roll(&mut cluster, &load, &new, &[]).await?;
-    wait_for_level(&cluster, 2).await?;
+    wait_for_level(&cluster, NEW_LEVEL).await?;
     roll(&mut cluster, &load, &new, &[]).await?;
     load.check(&cluster).await?;
     ends.store(true, Ordering::Relaxed);
@@ -105,7 +108,7 @@ async fn either_version_refills_the_other_until_the_upgrade_is_final() -> TestRe
         eventually("the replicas are identical", async || cluster.identical_replicas(vec![]).await).await?;
     }
     cirrus.succeeds(&["upgrade", "finalize"]).await?;
-    wait_for_level(&cluster, 2).await?;
+    wait_for_level(&cluster, NEW_LEVEL).await?;
 
     // Old clients keep working, but old nodes do not return, with their data or without.
     let mut old_client = tokio::process::Command::new(&old);
@@ -113,12 +116,15 @@ async fn either_version_refills_the_other_until_the_upgrade_is_final() -> TestRe
     assert_eq!(finish(old_client, "").await?.output, "value\n");
     cluster.stop(3).await?;
     cluster.set_program(3, &old, &[])?;
-    assert!(cluster.refuses_to_start(3).await?.contains("written by a newer version"));
+    assert!(cluster.refuses_to_start(3).await?.contains("install a newer version"));
     cluster.wipe(3)?;
     cluster.start_again(3)?;
     eventually("the old node is refused", async || {
         let (_, why) = cluster.http_get(3, "/readyz").await?;
-        ensure!(why.contains("supports feature level 1, but the cluster is at 2"), "{why}");
+        ensure!(
+            why.contains(&format!("supports feature level {OLD_LEVEL}, but the cluster is at {NEW_LEVEL}")),
+            "{why}"
+        );
         Ok(())
     })
     .await?;
@@ -141,10 +147,12 @@ async fn a_new_cluster_with_tls_or_encryption_serves_although_it_preserves_the_w
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: builds the previous release"]
 async fn a_cluster_that_gets_tls_too_early_can_still_be_finalized() -> TestResult {
     let mut cluster =
         TestCluster::prepare(ClusterOptions { nodes: 1, shards: 1, encrypted: false, ..Default::default() })?;
-    cluster.set_program(1, &cirrus_binary()?, &["--preserve-downgrade"])?;
+    // Only the last release still creates a cluster at the first level, which has no roles.
+    cluster.set_program(1, &provided_by("build-previous").await?, &["--preserve-downgrade"])?;
     cluster.start_all().await?;
     let (mut cirrus, certificates) = (cluster.command_line(), cluster.certificates("")?.display().to_string());
     cirrus.succeeds(&["put", "key", "value"]).await?;

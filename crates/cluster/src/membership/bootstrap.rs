@@ -102,10 +102,7 @@ impl Membership {
 
     /// Returns the highest feature level at which this node creates a cluster.
     pub(super) fn founding_level(&self) -> u32 {
-        // Roles and key rings need the layout's level. The versions before it have neither, so a lower level would keep no way back open.
-        let needed =
-            if self.config.needs_tls || self.config.encrypts { feature_level::LAYOUT } else { feature_level::FIRST };
-        needed.max(feature_level::MAX - u32::from(self.config.preserve_downgrade))
+        feature_level::MAX - u32::from(self.config.preserve_downgrade)
     }
 
     /// Creates a cluster with the nodes that answered, if all expected ones did and this node has the lowest id.
