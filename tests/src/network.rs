@@ -237,17 +237,17 @@ mod tests {
 
     use super::*;
 
-    /// If no byte arrives within this time, the test considers the link cut. A relay forwards a byte in less time.
+    /// If no byte arrives within this time, the test considers the link cut.
     const SILENCE: Duration = Duration::from_millis(200);
+    /// How long the test waits for a byte that must arrive. On a busy machine, a relay may take seconds.
+    const ARRIVAL_MAX: Duration = Duration::from_secs(60);
 
     async fn byte_arrives(stream: &mut TcpStream, expected: u8) -> bool {
-        match tokio::time::timeout(SILENCE, stream.read_u8()).await {
-            Ok(byte) => {
-                assert_eq!(byte.unwrap(), expected);
-                true
-            }
-            Err(_) => false,
-        }
+        tokio::time::timeout(ARRIVAL_MAX, stream.read_u8()).await.is_ok_and(|byte| byte.unwrap() == expected)
+    }
+
+    async fn is_silent(stream: &mut TcpStream) -> bool {
+        tokio::time::timeout(SILENCE, stream.read_u8()).await.is_err()
     }
 
     #[tokio::test]
@@ -264,7 +264,7 @@ mod tests {
         assert!(byte_arrives(&mut called, 1).await);
         network.cut(1, 2);
         caller.write_u8(2).await.unwrap();
-        assert!(!byte_arrives(&mut called, 2).await, "the cut direction carries bytes");
+        assert!(is_silent(&mut called).await, "the cut direction carries bytes");
         called.write_u8(3).await.unwrap();
         assert!(byte_arrives(&mut caller, 3).await, "the other direction is cut, too");
         network.heal();
@@ -273,7 +273,7 @@ mod tests {
         network.isolate(2);
         caller.write_u8(4).await.unwrap();
         called.write_u8(5).await.unwrap();
-        assert!(!byte_arrives(&mut called, 4).await && !byte_arrives(&mut caller, 5).await);
+        assert!(is_silent(&mut called).await && is_silent(&mut caller).await);
         let mut late = TcpStream::connect(network.address(2).unwrap()).await.unwrap();
         late.write_u8(6).await.unwrap();
         assert!(tokio::time::timeout(SILENCE, server.accept()).await.is_err(), "a new connection passes the cut");
