@@ -234,7 +234,7 @@ fn sizes_are_bounded() {
         reply_rows: 100,
         reply_bytes: 50_000,
         statements: 5,
-        ..SqlLimits::DEFAULT
+        ..AMPLE
     };
     let mut shard = shard(small);
     let long = "x".repeat(100_001);
@@ -331,7 +331,7 @@ fn sizes_are_bounded() {
 
 #[test]
 fn a_database_grows_to_its_limit_and_not_past_it() {
-    let mut shard = shard(SqlLimits { database_bytes: 100 * 1024, ..SqlLimits::DEFAULT });
+    let mut shard = shard(SqlLimits { database_bytes: 100 * 1024, ..AMPLE });
     let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 80) INSERT INTO t(v) SELECT zeroblob(1000) FROM n";
     let failure = refused(&mut shard, &[Statement::new(fill), Statement::new(fill)]);
     assert_eq!(failure.reason, Reason::DatabaseTooLarge, "{failure}");

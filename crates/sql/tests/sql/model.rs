@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
-use crate::shard::Shard;
+use crate::shard::{AMPLE, Shard};
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -168,7 +168,7 @@ fn plain() -> Connection {
 
 fn run(steps: &[Step]) -> Result<(), TestCaseError> {
     // Of the four databases, only two can stay open.
-    let limits = SqlLimits { open_databases: 2, ..SqlLimits::DEFAULT };
+    let limits = SqlLimits { open_databases: 2, ..AMPLE };
     let mut shard = Shard::with_limits(limits);
     let mut other = Databases::new(limits).unwrap();
     let ids: Vec<DatabaseId> =

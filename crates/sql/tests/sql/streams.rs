@@ -31,7 +31,7 @@ fn streamed(
 
 #[test]
 fn all_parts_come_in_order_beyond_the_limits_of_a_reply() {
-    let mut shard = shard(SqlLimits { reply_rows: 10, reply_bytes: 1000, ..SqlLimits::DEFAULT });
+    let mut shard = shard(SqlLimits { reply_rows: 10, reply_bytes: 1000, ..AMPLE });
     let statements = [Statement::new("SELECT id FROM t"), numbers(5_000), Statement::new("PRAGMA user_version")];
     let mut shape = Vec::new();
     let mut next = 0;

@@ -269,7 +269,7 @@ fn a_file_that_fits_only_in_its_own_pages_keeps_them() {
 
 #[test]
 fn what_is_no_sound_database_is_not_imported() {
-    let limits = SqlLimits { database_bytes: 256 * 1024, ..SqlLimits::DEFAULT };
+    let limits = SqlLimits { database_bytes: 256 * 1024, ..AMPLE };
     let good =
         made("CREATE TABLE t(v); INSERT INTO t VALUES (zeroblob(9000)), (randomblob(9000)); CREATE INDEX i ON t(v)");
     let refused = |file: &[u8]| Import::prepare(file, &limits).unwrap_err();
