@@ -191,17 +191,18 @@ impl Policy {
         }
     }
 
-    /// Decides for a running procedure. `users` are those of the call's keys.
+    /// Decides for a running procedure. `users` are those of the call's keys. `is_reached` says whether the function's declaration
+    /// reaches the resource even if it belongs to none of them.
     pub fn decide_for_library(
         &self,
-        (library, reaches_shard): (&str, bool),
+        (library, is_reached): (&str, bool),
         users: &[&[u8]],
         action: Action,
         resource: &Resource<'_>,
     ) -> Decision<'_> {
         static DEFAULT: std::sync::LazyLock<[String; 1]> = std::sync::LazyLock::new(|| [PROCEDURE.to_owned()]);
-        if !reaches_shard && !resource.user().is_some_and(|user| users.contains(&user)) {
-            let reason = "a call reaches only the users of its keys, unless the function declares \"@reach shard\"";
+        if !is_reached && !resource.user().is_some_and(|user| users.contains(&user)) {
+            let reason = "a call reaches only the users of its keys, unless the function declares \"@reach cluster\"";
             return Decision::because(false, reason);
         }
         let roles = self.stored.libraries.get(library).map_or(&DEFAULT[..], |library| &library.roles);

@@ -7,6 +7,7 @@ use cirrus_proto::v1::{SqlExecuteRequest, SqlExecuteResponse};
 
 use crate::commands::batch::evaluate_batch;
 use crate::commands::{single_key, transact};
+use crate::transactions::commits;
 use crate::{Transaction, archiving, split, sweep};
 
 /// Runs a key-value command, or a sweep, which removes expired data. Adds the command's writes to the transaction, and returns its reply.
@@ -38,8 +39,13 @@ fn run(command: &Command, tx: &mut Transaction<'_>) -> Result<reply::Kind, Failu
         Some(Kind::SweepExpired(request)) => reply::Kind::Sweep(sweep::sweep(request, tx)?),
         Some(Kind::SplitShard(request)) => reply::Kind::Done(split::split(request, tx)?),
         Some(Kind::NoteArchive(request)) => reply::Kind::Done(archiving::note(request, tx)?),
+        Some(Kind::Resolve(request)) => reply::Kind::Resolution(commits::resolve(request, tx)?),
+        Some(Kind::ForgetCommit(request)) => reply::Kind::Done(commits::forget(request, tx)?),
         Some(
             Kind::Call(_)
+            | Kind::ReadCall(_)
+            | Kind::Lock(_)
+            | Kind::Release(_)
             | Kind::UploadLibrary(_)
             | Kind::DeleteLibrary(_)
             | Kind::ActivateLibrary(_)

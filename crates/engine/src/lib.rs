@@ -18,8 +18,8 @@
 //! - An expired value is treated as missing everywhere: in reads, conditions, comparisons and increments.
 //! - `TABLE_EXPIRY` has exactly one key for each value with an expiry, and [`ShardHead::expiring_values`] counts them. If the count is 0,
 //!   an unconditional put reads nothing.
-//! - Every written value gets the shard's next revision as its version, so no two writes have the same version. That also holds for
-//!   writes that a restore or a recovery has lost ([`revisions`]).
+//! - Every written value gets the shard's next revision as its version, so no two writes to a key have the same version. That also holds
+//!   for writes that a restore or a recovery has lost ([`revisions`]), and for those of other shards' [`transactions`].
 //! - A request with an id takes effect at most once while the client's session is kept ([`sessions`]).
 //! - Each scheduled call runs at most once ([`schedules`]).
 //! - The effects from [`Transaction::finish`] do not store the head, which is the shard's clock and counters. The proposer adds
@@ -47,6 +47,7 @@ pub mod split;
 mod state;
 mod sweep;
 pub mod tables;
+pub mod transactions;
 mod validate;
 
 pub use commands::batch::{RunSql, evaluate_batch, has_sql};
@@ -57,7 +58,7 @@ pub use commands::sql::{named_database, statements};
 pub use commands::{databases, describe, keys, slots_of_command};
 pub use evaluate::evaluate;
 pub use number::parse_integer;
-pub use queries::{QueryDescription, Source, describe_query, slots_of_query};
+pub use queries::{QueryDescription, Source, describe_query, footprint_of_query, slots_of_query};
 pub use reads::{get, shard_scan};
 pub use state::bounds::check_key;
 pub use state::expiry::ExpiryCheck;

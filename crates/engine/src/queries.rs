@@ -2,8 +2,10 @@
 
 use cirrus_proto::internal::v1::Query;
 use cirrus_proto::internal::v1::query::Kind;
+use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::{CallRequest, SlotRange};
 
+use crate::transactions::Footprint;
 use crate::{Right, Scope};
 
 /// Everything that a node must know about a query, apart from how to answer it.
@@ -70,4 +72,20 @@ pub fn describe_query(query: &Query) -> QueryDescription<'_> {
 /// Returns the slots that a shard must have to answer the query.
 pub fn slots_of_query(query: &Query) -> Option<SlotRange> {
     describe_query(query).scope.slots().next()
+}
+
+/// Returns what must not be locked when the query reads; `None` if it reads no user's data, or notices locks by itself, as a call does.
+pub fn footprint_of_query(query: &Query) -> Option<Footprint> {
+    let description = describe_query(query);
+    match (&query.kind, description.source, description.scope) {
+        (Some(Kind::Scan(scan)), ..) => {
+            Some(Footprint::of_scan(&scan.start, Some(&scan.end[..]).filter(|end| !end.is_empty())))
+        }
+        (_, Source::State, Scope::Keys(key, _)) => Some(Footprint::of_key(key)),
+        (_, Source::Databases, Scope::Database(named)) => {
+            named.map(|database| Footprint::of_key(&key_of_user(&database.user)))
+        }
+        (_, Source::Databases, _) => Some(Footprint::everything()),
+        (_, Source::State | Source::Procedure(_), _) => None,
+    }
 }

@@ -7,17 +7,15 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Command, Done, OwnSlots, SplitShard, StatePosition, SweepOutcome, Table};
-use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::SlotRange;
-use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
-use crate::sessions::{self, Admission};
 use crate::state::encoding::decode_expiry_key;
 use crate::sweep::first_keys;
 use crate::tables::{self, Ownership, TableDescription};
-use crate::{ShardHead, Transaction, databases, keys, slots_of_command};
+use crate::{ShardHead, Transaction, slots_of_command};
 
 /// The key in `TABLE_META` of the position at which the next sweep begins.
 const SWEPT_KEY: Bytes = Bytes::from_static(b"leftovers");
@@ -74,31 +72,9 @@ pub fn new_head(request: &SplitShard, head: ShardHead) -> Result<ShardHead, Fail
     Ok(ShardHead { own_slots: Some(halves(request)?[1]), ..head })
 }
 
-/// Checks that the shard still has the command's slots. Fails with `NO_LEADER` if the command belongs to another shard now, and with
-/// `CROSS_SHARD` if a split has separated its keys. But if the command ran before that, it may pass, and only gets its stored reply.
-pub fn check_slots(command: &Command, tx: &mut Transaction<'_>) -> Result<(), Failure> {
-    let Some(own) = tx.head().own_slots else { return Ok(()) };
-    own.check(slots_of_command(command).next())?;
-    check_together(command, own.range(), tx)
-}
-
-/// Fails with `CROSS_SHARD` unless the command's further keys are in these slots, too, or it has run before and only gets its stored reply.
-pub fn check_together(command: &Command, own: SlotRange, tx: &mut Transaction<'_>) -> Result<(), Failure> {
-    let Some(position) = slots_of_command(command).skip(1).position(|slot| !own.covers(slot)) else { return Ok(()) };
-    if let Admission::Repeat(_) = sessions::admit(tx, command)? {
-        return Ok(());
-    }
-    let name = |nth| {
-        let mut all =
-            keys(command).cloned().chain(databases(command).map(|database| key_of_user(&database.user).into()));
-        all.nth(nth).unwrap_or_default().escape_ascii().to_string()
-    };
-    let (key, other) = (name(0), name(position + 1));
-    let text = format!(
-        "keys \"{key}\" and \"{other}\" are in different shards since a split or a restore; keys of one atomic request need a common \
-         hash tag, as in \"{{user1}}.name\" and \"{{user1}}.mail\""
-    );
-    Err(Failure::new(Reason::CrossShard, text).with("key", key).with("other_key", other))
+/// Checks that the shard is still the command's home. Fails with `NO_LEADER` if a split has given its first key to another shard.
+pub fn check_slots(command: &Command, head: &ShardHead) -> Result<(), Failure> {
+    head.own_slots.map_or(Ok(()), |own| own.check(slots_of_command(command).next()))
 }
 
 /// Takes one step of a walk through all keys and databases, including those of erased users. Returns the items, and the next position

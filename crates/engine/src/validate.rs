@@ -8,7 +8,7 @@ use cirrus_proto::limits::Limits;
 use crate::{describe, sessions};
 
 /// Checks everything about a command that does not depend on the state: missing or contradictory fields, sizes, counts. Failures name the
-/// field, the limit and the actual size. The router checks that all [`keys`](crate::keys) belong to one shard.
+/// field, the limit and the actual size.
 pub fn validate(command: &Command, limits: &Limits) -> Result<(), Failure> {
     let description = describe(command);
     if let Some(id) = description.request_id() {

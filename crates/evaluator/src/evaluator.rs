@@ -2,6 +2,7 @@
 //! with a request id takes effect at most once.
 
 mod guarded;
+mod participant;
 mod restores;
 mod scheduled;
 mod yielding;
@@ -10,7 +11,8 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use cirrus_engine::sessions::{self, Admission};
-use cirrus_engine::{Cost, Transaction, describe, erasures, evaluate, has_sql, split};
+use cirrus_engine::transactions::Boundary;
+use cirrus_engine::{Cost, ShardHead, Transaction, describe, erasures, evaluate, has_sql, split};
 use cirrus_procedures::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
@@ -19,6 +21,7 @@ use cirrus_proto::v1::CallResponse;
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_replication::{Evaluated, Evaluator, Preparation, Prepared, Stopped, ThreadKind};
 
+use self::participant::Participant;
 use self::yielding::Attempt;
 use crate::calls::{CallContext, CallRunner};
 use crate::catalog::{self, CATALOG_SHARD, CatalogHandle, library_changes, schedules, schemas};
@@ -86,6 +89,17 @@ impl ShardEvaluator {
                 let procedure = response.failure.is_none().then(|| (request.procedure.clone(), version));
                 return Ok(Evaluated { procedure, ..evaluated(reply::Kind::Call(response)) });
             }
+            Kind::ReadCall(read) => {
+                let request = read.request.as_ref().ok_or_else(|| Failure::invalid_field("request", "must be set"))?;
+                reply::Kind::Call(self.calls.read(request, transaction, &mut self.sql)?)
+            }
+            Kind::Lock(request) => reply::Kind::Locked(self.participant().lock(request, transaction)?),
+            Kind::Release(request) => {
+                let released = self.participant().release(request, transaction)?;
+                let procedure =
+                    request.origin.as_ref().map(|origin| (origin.procedure.clone(), origin.library_version));
+                return Ok(Evaluated { procedure, ..evaluated(reply::Kind::Released(released)) });
+            }
             Kind::RunSchedule(request) => return self.run_schedule(request, transaction, thread),
             Kind::SweepLeftovers(_) => reply::Kind::Sweep(split::sweep_leftovers(transaction)?),
             Kind::SweepPages(_) => reply::Kind::Sweep(cirrus_sql::sweep_page_sets(transaction)?),
@@ -106,6 +120,8 @@ impl ShardEvaluator {
             | Kind::Transact(_)
             | Kind::SweepExpired(_)
             | Kind::SplitShard(_)
+            | Kind::Resolve(_)
+            | Kind::ForgetCommit(_)
             | Kind::NoteArchive(_) => return Ok(Evaluated { reply: evaluate(command, transaction)?, procedure: None }),
             Kind::RequireCatalog(request) => self.require_catalog(request, transaction)?,
             Kind::Load(request) => restores::load(request, transaction)?,
@@ -124,6 +140,10 @@ impl ShardEvaluator {
             Kind::SqlPutSchema(request) => schemas::put(request, transaction, self.sql.limits())?,
             Kind::SqlPutSphivedbSettings(request) => schemas::put_sphivedb_settings(request, transaction)?,
         }))
+    }
+
+    fn participant(&self) -> Participant<'_> {
+        Participant { shard_id: self.shard_id, rights: &self.rights, stored: &self.stored }
     }
 
     fn require_catalog(
@@ -189,18 +209,9 @@ impl ShardEvaluator {
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
     ) -> Result<Evaluated, Stopped> {
-        let description = describe(command);
-        let properties = description.properties();
+        let properties = describe(command).properties();
         if !properties.shards.include(self.shard_id) {
             return Err(Failure::internal(format!("shard {} does not evaluate this command", self.shard_id)).into());
-        }
-        // After a restore, a request with an id gets here even if its keys are in different shards, since it may be a retry. A shard that
-        // has been split has checked that already.
-        if description.scope().may_have_several()
-            && transaction.head().own_slots.is_none()
-            && description.request_id().is_some()
-        {
-            split::check_together(command, self.catalog.slots_of(self.shard_id, transaction.head())?, transaction)?;
         }
         // These commands bring the rights and the keys, so they cannot wait for them.
         let brings_rights = self.shard_id == CATALOG_SHARD || matches!(command.kind, Some(Kind::RequireCatalog(_)));
@@ -247,6 +258,10 @@ impl Evaluator for ShardEvaluator {
         let evaluated = self.dispatch(command, transaction, thread);
         self.attempt = Attempt::default();
         evaluated
+    }
+
+    fn boundary(&self, head: &ShardHead) -> Result<Boundary, Failure> {
+        self.catalog.boundary(self.shard_id, head)
     }
 
     fn preparation(&mut self, command: Arc<Command>) -> Preparation {

@@ -14,6 +14,7 @@ use cirrus_history::{Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRe
 use cirrus_proto::Failure;
 use cirrus_replication::Replication;
 use cirrus_security::Security;
+use cirrus_transactions::{Coordinator, Resolver};
 
 use crate::config::NodeConfig;
 use crate::open::{Opened, disk_usage_of, open};
@@ -46,6 +47,8 @@ pub struct ClusterNode {
     cluster_restore: Arc<ClusterRestore>,
     security: Security,
     tasks: Arc<Tasks>,
+    /// The tasks that requests need, and that therefore go on while the node hands over its shards.
+    serving: Tasks,
 }
 
 impl ClusterNode {
@@ -69,6 +72,8 @@ impl ClusterNode {
         let databases = Databases::new(&cluster, &router);
         let definitions = Definitions::new(&cluster, &router, &evaluators, &databases);
         let calls = Calls::new(&cluster, &router, &evaluators, &peers);
+        let serving = Tasks::default();
+        Coordinator::start(&cluster, &router, &replication, &serving);
 
         // The parts that report their health, and the status that they report to.
         let settings = Arc::new(config.security.clone());
@@ -119,6 +124,7 @@ impl ClusterNode {
         tasks.start(trends);
         tasks.start(LeftoverSweep::new(&cluster, &router, &replication));
         tasks.start(ExpirySweep::new(&cluster, &replication));
+        tasks.start(Resolver::new(&router, &replication));
         tasks.start(StatusMetrics::new(&cluster, &router, &replication));
         tasks.start(ScheduleRunner::new(&cluster, &router, &replication));
         tasks.start(BackupSupervisor::new(&cluster, &router, &reader, &archivers, &backups));
@@ -149,6 +155,7 @@ impl ClusterNode {
             cluster_restore,
             security,
             tasks,
+            serving,
         }))
     }
 
@@ -170,6 +177,7 @@ impl ClusterNode {
     pub async fn shutdown(&self) {
         self.router.stop_waiting_for_leaders();
         self.replication.shutdown().await;
+        self.serving.stop();
     }
 
     /// Returns the node's Raft groups.

@@ -99,6 +99,7 @@ fn declaration(
             }
             "procedure" => declaration.name = rest.to_owned(),
             "read_only" if rest.is_empty() => declaration.read_only = true,
+            "reach" if rest == "cluster" => declaration.reaches_cluster = true,
             "reach" if rest == "shard" => declaration.reaches_shard = true,
             "key" => declaration.keys.push(name(rest.split_whitespace().next().unwrap_or("")).map_err(refused)?),
             "param" => {
@@ -110,7 +111,7 @@ fn declaration(
             "limit" => limit(rest, &mut declaration).map_err(refused)?,
             _ => {
                 return Err(refused(
-                    "unknown tag; there are @procedure NAME, @read_only, @reach shard, @key NAME, @param NAME TYPE, @return TYPE, @limit NAME VALUE",
+                    "unknown tag; there are @procedure NAME, @read_only, @reach cluster, @reach shard, @key NAME, @param NAME TYPE, @return TYPE, @limit NAME VALUE",
                 ));
             }
         }
@@ -228,6 +229,7 @@ function read() end
         let read = ProcedureDeclaration { name: "read".to_owned(), read_only: true, ..Default::default() };
         let reserve = ProcedureDeclaration {
             reaches_shard: false,
+            reaches_cluster: false,
             name: "reserve".to_owned(),
             description: "Reserves pieces,\nif they are there.".to_owned(),
             read_only: false,

@@ -24,7 +24,7 @@
 //! - A call can be watched and killed from other threads ([`CallControl`]). Once a kill is accepted, the call always fails.
 //! - A call writes only through its `Transaction` and to that state. If it fails, the caller discards the transaction and the runtime
 //!   undoes the changes to the state, so nothing remains.
-//! - A script can only access the keys and databases of its own shard ([`KeyScope`]).
+//! - A script can only access the keys and databases that its [`KeyScope`] allows.
 //!
 //! A call may use the clock and random numbers, unlike in systems that run scripts on every replica: only one node runs the call, and the
 //! Raft log carries its effects to the others.
@@ -69,7 +69,7 @@ pub use invocation::{Arguments, CallOutcome, CallResult, Invocation};
 pub use library::{LibrarySource, Requirement, check_library_name};
 pub use parameters::check_arguments;
 pub use runtime::Runtime;
-pub use scope::{KeyScope, ShardScope};
+pub use scope::{AnyKey, KeyScope};
 pub use trace::{Step, Trace};
 
 /// What is needed to write the functions of an [`Extension`].

@@ -169,7 +169,7 @@ impl Runtime {
             true => Err(call_killed(&library.name, function)),
             false => outcome,
         };
-        self.state.settle(outcome.is_ok() && !invocation.dry_run);
+        self.state.settle(outcome.is_ok() && !invocation.dry_run && !transaction.is_discarded());
         self.state.end_call();
         match &outcome {
             Err(failure) if is_kill(failure.reason) => self.discard_machine(),
@@ -195,7 +195,7 @@ impl Runtime {
         let libraries = &mut self.libraries;
         let budget = machine.budget();
         let sink = self.log.as_deref();
-        let log = CallLog::new((&library.name, library.version), function, sink, invocation.patience.is_some());
+        let log = CallLog::new((&library.name, library.version), function, sink, true);
         let mut access = Access::new(transaction, scope, budget, log, trace, self.extension, &mut *self.state);
         access.platform = self.platform.clone();
         access.memory_bytes = limits.call_memory_bytes;
@@ -204,6 +204,9 @@ impl Runtime {
             access.sql = Some(Sql { databases, context: machine.context(), key: Some(invocation.key), others_wait });
         }
         machine.begin(&limits, invocation.patience).map_err(Failure::internal)?;
+        if let Some(replay) = access.transaction.replay() {
+            machine.seed_with(replay.seed).map_err(Failure::internal)?;
+        }
         let result = (|| {
             let mut modules = Modules::default();
             for library in required {
@@ -223,10 +226,11 @@ impl Runtime {
         let memory_bytes = machine.taken_bytes();
         (self.cpu, self.memory_bytes) = (cpu, memory_bytes);
         let was_killed = self.control.killed().load(Ordering::Relaxed);
-        // If a call was stopped because other tasks must not wait for it or for the disk, it will run again and log the same lines, so do
-        // not write them now.
+        // If a call was stopped because other tasks must not wait for it or for the disk, or if its run is discarded, it will run again and
+        // log the same lines, so do not write them now.
         let needs_disk = access.fault.as_ref().is_some_and(|fault| fault.reason == Reason::Internal);
-        if invocation.patience.is_none() || was_killed || !(budget.is_exhausted() || needs_disk) {
+        let moves = invocation.patience.is_some() && (budget.is_exhausted() || needs_disk);
+        if was_killed || !(moves || access.transaction.is_discarded()) {
             access.log.release();
         }
         if budget.is_exhausted() {

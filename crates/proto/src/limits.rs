@@ -18,6 +18,10 @@ pub struct Limits {
     pub write_set_bytes: usize,
     /// Maximum number of operations in one batch or transaction.
     pub operations: usize,
+    /// Maximum number of shards that one request uses.
+    pub transaction_shards: usize,
+    /// Maximum size of what one request reads from other shards than that of its first key, in bytes.
+    pub transaction_read_bytes: usize,
     /// Maximum length of a library's source, in bytes.
     pub library_bytes: usize,
     /// Maximum CPU time of one call, in milliseconds.
@@ -45,6 +49,8 @@ impl Limits {
         value_bytes: 1024 * 1024,
         write_set_bytes: 4 * 1024 * 1024,
         operations: 4096,
+        transaction_shards: 64,
+        transaction_read_bytes: 32 * 1024 * 1024,
         library_bytes: 256 * 1024,
         call_cpu_ms: 100,
         call_memory_bytes: 64 * 1024 * 1024,

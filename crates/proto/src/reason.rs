@@ -82,8 +82,10 @@ reasons! {
     QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted, Retry;
     /// The write would take the user's data above its quota.
     StorageQuotaExceeded = "STORAGE_QUOTA_EXCEEDED", ResourceExhausted, FixRequest;
-    /// The keys of an atomic request belong to different shards.
+    /// An atomic request needs several shards, and the cluster's feature level does not allow that yet.
     CrossShard = "CROSS_SHARD", InvalidArgument, FixRequest;
+    /// A transaction needs too many shards, too much of their data, or too many runs.
+    TransactionTooLarge = "TRANSACTION_TOO_LARGE", InvalidArgument, FixRequest;
     /// The value to increment is not a decimal signed 64-bit number.
     NotANumber = "NOT_A_NUMBER", FailedPrecondition, FixRequest;
     /// An increment's sum does not fit in a signed 64-bit number.

@@ -51,6 +51,7 @@ pub use shard::evaluation::is_final;
 pub use shard::evaluator::{Evaluated, Evaluator, Preparation, Prepared, Stopped, ThreadKind};
 pub use shard::load::Load;
 pub use shard::mailbox::{CommandResult, Executed};
+pub use shard::transactions::{Contention, ContentionMeter, Handover, OpenTransaction, RunOutcome};
 pub use shard::{LeaderView, LogTail, Shard, ShardReport, Submitted};
 pub use state_view::{MemoryView, SnapshotView, StateView};
 pub use timing::Timing;

@@ -1,4 +1,4 @@
-//! Iterates over the shard's keys, in byte order.
+//! Iterates over all keys, in byte order.
 //!
 //! The cursor of `_iterinit` and `_iternext` belongs to the call and stores only the next position, so the iteration also returns keys that
 //! the call writes in the meantime, if they come after the current one. `_foreach` and `_mapreduce` (`tyrant.luau`) read several pairs at
@@ -18,7 +18,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
     Operation::internal("text", 1..=1, 1, text),
 ];
 
-/// The position of an iteration over the shard's keys.
+/// The position of an iteration over all keys.
 #[derive(Default)]
 pub(crate) enum Cursor {
     /// The iteration has not begun or has reached the end, so there is no next key.

@@ -29,7 +29,9 @@ const SLEEP_SLICE: Duration = Duration::from_millis(5);
 
 /// `_time()`: returns the time of the node's clock, in seconds since 1970, with a fraction. Unlike `now()`, it advances while a call runs.
 fn time(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
-    one(Value::Number(access.platform.now().as_secs_f64()))
+    // Keys that are made from the time must be the same in the next run of a transaction across shards.
+    let replayed = access.transaction.replay().and_then(|replay| replay.now_ms).map(Duration::from_millis);
+    one(Value::Number(replayed.unwrap_or_else(|| access.platform.now()).as_secs_f64()))
 }
 
 /// `_sleep(seconds)`: sleeps, then returns true. Returns false immediately if the number is negative. The shard is blocked while the call

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_engine::transactions::Footprint;
 use cirrus_evaluator::databases::database_id;
 use cirrus_evaluator::{await_consistency, check_user};
 use cirrus_proto::internal::v1::command::Kind;
@@ -199,7 +200,12 @@ impl Databases {
             let shard_id = self.router.shard_of_user(user)?;
             let route = self.router.route(shard_id, deadline, may_forward, is_here).await?;
             let Route::Here(shard) = &route else { return Ok(route) };
-            match await_consistency(shard, consistency, deadline).await.and_then(|()| check_user(shard, user)) {
+            let mut waited = await_consistency(shard, consistency, deadline).await;
+            if waited.is_ok() && consistency != ReadConsistency::Stale && shard.may_have_locks() {
+                waited =
+                    shard.await_unlocked(Footprint::of_key(&cirrus_proto::routing::key_of_user(user)), deadline).await;
+            }
+            match waited.and_then(|()| check_user(shard, user)) {
                 Ok(()) => return Ok(route),
                 Err(failure) => self.router.pause_before_retry(shard_id, failure, deadline, may_forward).await?,
             }

@@ -1,4 +1,4 @@
-//! Finds the shard that contains all keys and databases of a command.
+//! Finds the shard that contains all keys and databases of a command. Before feature level 3, there must be one.
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::Command;
@@ -41,8 +41,8 @@ fn named(key_or_user: &[u8], is_user: bool) -> String {
 
 fn cross_shard((first_key, first_id): (String, u32), (other_key, other_id): (String, u32)) -> Failure {
     let message = format!(
-        "keys \"{first_key}\" (shard {}) and \"{other_key}\" (shard {}) are in different shards; keys of one \
-         atomic request need a common hash tag: the same text in braces, as in \"{{user1}}.name\" and \"{{user1}}.mail\"",
+        "keys \"{first_key}\" (shard {}) and \"{other_key}\" (shard {}) are in different shards; until the \
+         upgrade to version 0.3 is finished, keys of one atomic request need a common hash tag",
         first_id, other_id
     );
     Failure::new(Reason::CrossShard, message)

@@ -19,10 +19,11 @@ use std::time::Duration;
 use cirrus_engine::{slots_of_command, slots_of_query};
 use cirrus_evaluator::{Claim, Evaluators, Running};
 use cirrus_proto::internal::v1::{
-    Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, command, execute_request, execute_response,
+    Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, ReadCall, command, execute_request,
+    execute_response, query, query_result, reply,
 };
 use cirrus_proto::v1::ReadConsistency;
-use cirrus_proto::{CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Reason, ShardMap};
+use cirrus_proto::{CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Reason, ShardMap, feature_level};
 use cirrus_replication::{Executed, Node, Recipient, Replication, Shard, Submitted};
 use parking_lot::RwLock;
 use tokio::time::Instant;
@@ -227,12 +228,39 @@ impl Router {
             };
             match attempt {
                 Ok(result) => return Ok(result),
+                Err(failure) if failure.reason == Reason::CrossShard => {
+                    return Box::pin(self.read_in_transaction(shard_id, query, failure, deadline, may_forward)).await;
+                }
                 Err(failure) if failure.shard_count_after_split().is_some() && may_forward => {
                     shard_id = Box::pin(self.follow_split(shard_id, slots_of_query(query), failure, deadline)).await?;
                 }
                 Err(failure) => Box::pin(self.pause_before_retry(shard_id, failure, deadline, may_forward)).await?,
             }
         }
+    }
+
+    /// Runs a read-only call that has met a lock or needs other shards on its home shard's leader. Otherwise returns the failure.
+    async fn read_in_transaction(
+        &self,
+        shard_id: u32,
+        query: &Query,
+        failure: Failure,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> Result<Routed<QueryResult>, Failure> {
+        let is_allowed = self.replication.feature_level() >= feature_level::TRANSACTIONS;
+        let Some(query::Kind::Call(request)) = query.kind.as_ref().filter(|_| is_allowed) else { return Err(failure) };
+        let kind = Some(command::Kind::ReadCall(ReadCall { request: Some(request.clone()) }));
+        let command = Command { kind, caller: query.caller.clone() };
+        let Routed { value, leader_address } = match self.command(shard_id, command, deadline, may_forward).await {
+            // A read changes nothing, so it can simply be retried.
+            Err(failure) if failure.reason == Reason::OutcomeUnknown => {
+                Err(Failure { reason: Reason::NoLeader, ..failure })
+            }
+            other => other,
+        }?;
+        let Some(reply::Kind::Call(response)) = value.reply.kind else { return Err(unexpected(value.reply)) };
+        Ok(Routed { value: QueryResult { kind: Some(query_result::Kind::Call(response)) }, leader_address })
     }
 
     async fn forward_query(

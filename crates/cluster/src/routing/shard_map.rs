@@ -6,10 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_engine::{sessions, slots_of_command};
+use cirrus_engine::{describe, sessions, slots_of_command};
 use cirrus_proto::internal::v1::{Command, StoredLayout};
 use cirrus_proto::v1::SlotRange;
-use cirrus_proto::{Failure, ShardMap, routing};
+use cirrus_proto::{Failure, ShardMap, feature_level, routing};
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
@@ -59,12 +59,20 @@ impl Router {
         self.shard_of(&routing::key_of_user(user))
     }
 
-    /// Returns the shard of a command's keys and databases.
+    /// Returns a command's home: the shard of its first key, or else of its first database.
     ///
     /// # Errors
-    /// CROSS_SHARD; INVALID_FIELD if the command has neither; NOT_READY.
+    /// INVALID_FIELD if the command has neither; NOT_READY. Before feature level 3, CROSS_SHARD if it names several shards, since a leader
+    /// of version 0.2 would take all keys for its own.
     pub fn shard_of_command(&self, command: &Command) -> Result<u32, Failure> {
         let map = self.map()?;
+        let scope = describe(command).scope();
+        if scope.may_have_several()
+            && self.replication.feature_level() >= feature_level::TRANSACTIONS
+            && let Some(first) = scope.slots().next()
+        {
+            return Ok(map.read().find(first.first).0);
+        }
         let found = shard_of_command(command, &map.read());
         found.or_else(|failure| {
             // The request may have run before a split or a restore separated its keys. The shard of its first key then still has the reply.

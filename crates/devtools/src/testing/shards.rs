@@ -1,21 +1,18 @@
-//! The shards of a test, in memory. All their keys are in one store, but each call sees only those of its shard.
+//! The shards of a test, in memory. All their keys are in one store, since a call may use those of any shard.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use bytes::Bytes;
-use cirrus_engine::{MemoryView, Moment, ShardHead, Transaction, View, ViewError, Visit};
+use cirrus_engine::{MemoryView, Moment, ShardHead, Transaction};
 use cirrus_procedures::extension::{Access, ExtensionState};
 use cirrus_procedures::sandbox::{CallLog, Platform, Sql, VirtualMachine};
-use cirrus_procedures::{
-    Arguments, CallResult, Invocation, KeyScope as _, Runtime, ShardScope, SqlDatabases, Step, Trace,
-};
+use cirrus_procedures::{AnyKey, Arguments, CallResult, Invocation, Runtime, SqlDatabases, Step, Trace};
 use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Table};
 use cirrus_proto::name::{ProcedureName, is_name};
 use cirrus_proto::routing::shard_of_key;
-use cirrus_proto::v1::{CallRequest, SlotRange};
+use cirrus_proto::v1::CallRequest;
 use cirrus_tyrant::EXTENSION;
 use mlua::{Lua, MultiValue, Table as LuaTable, Value};
 
@@ -151,11 +148,7 @@ impl<'a> Shards<'a> {
         shard_id: u32,
         trace: &Trace,
     ) -> Result<(CallResult, Vec<TestWrite>), Failure> {
-        let TestSettings { limits, shard_count, .. } = *self.settings;
-        let scope = ShardScope::new(shard_id, SlotRange::at_founding(shard_id, shard_count), &request.key);
-        request.more_keys.iter().try_for_each(|key| scope.check(key))?;
-        let view = ShardView { state: &self.state, shard_id, shard_count };
-        let mut transaction = Transaction::new(&view, self.head, &limits);
+        let mut transaction = Transaction::new(&self.state, self.head, &self.settings.limits);
         let before = transaction.savepoint();
         let Some(runtime) = self.runtimes.get_mut(&shard_id) else {
             return Err(Failure::internal(format!("shard {shard_id} has no runtime")));
@@ -177,7 +170,7 @@ impl<'a> Shards<'a> {
             patience: None,
         };
         let databases = self.databases.as_mut().map(|databases| &mut **databases as &mut dyn SqlDatabases);
-        let outcome = runtime.call(invocation, &mut transaction, &scope, databases)?;
+        let outcome = runtime.call(invocation, &mut transaction, &AnyKey, databases)?;
         let writes = transaction.values_written_after(before)?.into_iter().map(|(key, value)| TestWrite {
             key,
             expires_at_ms: value.as_ref().map_or(0, |value| value.expires_at_ms),
@@ -201,27 +194,5 @@ impl<'a> Shards<'a> {
                 _ => return,
             }
         }
-    }
-}
-
-/// A view of the store that contains only the keys of one shard.
-struct ShardView<'a> {
-    state: &'a MemoryView,
-    shard_id: u32,
-    shard_count: u32,
-}
-
-impl View for ShardView<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        self.state.get(table, key)
-    }
-
-    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
-        self.state.scan(table, start, end, &mut |key, value| {
-            if table == Table::Data && shard_of_key(key, self.shard_count) != self.shard_id {
-                return std::ops::ControlFlow::Continue(());
-            }
-            visit(key, value)
-        })
     }
 }

@@ -68,6 +68,8 @@ pub struct Properties {
     pub is_leaders_own: bool,
     /// Whether it may run while the cluster is being restored.
     pub runs_during_restore: bool,
+    /// Whether it waits for locks, and may use other shards. The cluster's maintenance does neither.
+    pub isolated: bool,
     /// The index that the node's replica of the catalog must reach before the command goes to its shard.
     pub catalog_index: Option<u64>,
 }
@@ -81,12 +83,17 @@ impl Properties {
             space,
             is_leaders_own: false,
             runs_during_restore: false,
+            isolated: matches!(shards, Shards::Data) && !matches!(cause, Cause::Maintenance | Cause::Expiry),
             catalog_index: None,
         }
     }
 
     pub(super) const fn leaders_own(self) -> Self {
         Properties { is_leaders_own: true, ..self }
+    }
+
+    pub(super) const fn not_isolated(self) -> Self {
+        Properties { isolated: false, ..self }
     }
 
     pub(super) const fn during_restore(self) -> Self {

@@ -14,7 +14,7 @@ use super::scope::Scope;
 use super::{definitions, sql};
 
 /// A command of the nodes that is safe to repeat, and so has no request id.
-trait Internal {
+pub(super) trait Internal {
     fn summary(&self) -> (Properties, Scope<'_>);
 
     /// Checks the fields, if any of them can be wrong regardless of the state.
@@ -172,7 +172,7 @@ impl Internal for RestoreUser {
 
 impl Internal for RemoveErased {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Delete, Shards::Data, Cost::Long, Space::NotNeeded), Scope::Shard)
+        (Properties::new(Cause::Delete, Shards::Data, Cost::Long, Space::NotNeeded).not_isolated(), Scope::Shard)
     }
 }
 
@@ -192,7 +192,7 @@ impl Description for Load {
     fn properties(&self) -> Properties {
         let shards = if self.slots.is_some() { Shards::Data } else { Shards::Catalog };
         let space = if self.clear { Space::NotNeeded } else { Space::Needed };
-        Properties::new(Cause::Restore, shards, Cost::Long, space).during_restore()
+        Properties::new(Cause::Restore, shards, Cost::Long, space).during_restore().not_isolated()
     }
 
     fn scope(&self) -> Scope<'_> {

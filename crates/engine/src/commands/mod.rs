@@ -8,6 +8,7 @@
 //! | `call` | procedure calls |
 //! | `sql` | changes to databases |
 //! | `definitions` | changes to libraries, schedules and schemas |
+//! | `transactions` | locks, releases and the other steps of transactions across shards |
 //! | `internal` | what nodes send to each other and to themselves |
 
 pub(crate) mod batch;
@@ -20,6 +21,7 @@ pub(crate) mod scope;
 pub(crate) mod single_key;
 pub(crate) mod sql;
 pub(crate) mod transact;
+mod transactions;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::Command;
@@ -67,11 +69,16 @@ pub fn describe(command: &Command) -> &dyn Description {
         Some(Kind::ReplaceRecord(command)) => command,
         Some(Kind::RemoveErased(command)) => command,
         Some(Kind::ChangeBackups(command)) => command,
+        Some(Kind::Lock(command)) => command,
+        Some(Kind::Release(command)) => command,
+        Some(Kind::Resolve(command)) => command,
+        Some(Kind::ForgetCommit(command)) => command,
+        Some(Kind::ReadCall(command)) => command,
         None => &internal::Missing,
     }
 }
 
-/// Returns every key that the command names, in order. The router must check that they and all [`databases`] belong to one shard.
+/// Returns every key that the command names, in order. The first one determines the command's home shard.
 #[inline]
 pub fn keys(command: &Command) -> impl Iterator<Item = &Bytes> {
     describe(command).scope().keys()
@@ -83,7 +90,7 @@ pub fn databases(command: &Command) -> impl Iterator<Item = &SqlDatabase> {
     describe(command).scope().databases()
 }
 
-/// Returns the slots that a shard must have to evaluate the command.
+/// Returns the slots of everything that the command names. A shard must have the first ones to evaluate it.
 #[inline]
 pub fn slots_of_command(command: &Command) -> impl Iterator<Item = SlotRange> {
     describe(command).scope().slots()

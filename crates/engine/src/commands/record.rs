@@ -2,13 +2,16 @@
 
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
-use cirrus_proto::internal::v1::{Command, CommandRecord};
+use cirrus_proto::internal::v1::{Command, CommandRecord, Release};
 use cirrus_proto::routing::routing_key;
 
 use super::{databases, describe, keys};
 
 /// Returns a command's record, without the procedure and the number of effects. It shares the command's memory.
 pub fn record_of(command: &Command) -> CommandRecord {
+    if let Some(Kind::Release(Release { origin: Some(origin), .. })) = &command.kind {
+        return origin.clone();
+    }
     let description = describe(command);
     let mut record = CommandRecord { cause: description.properties().cause.into(), ..CommandRecord::default() };
     if let Some(caller) = command.caller.as_ref().filter(|caller| !caller.is_anonymous()) {

@@ -32,6 +32,10 @@ pub struct ShardHead {
     pub expiring_values: u64,
     /// The shard's slots, if it has taken part in a split. Otherwise no shard map, however old, sends it the keys of another shard.
     pub own_slots: Option<OwnSlots>,
+    /// One bit for each bucket of [`locks`](crate::transactions::locks) that exists. 0: nothing is locked.
+    pub lock_buckets: u64,
+    /// Number of [commit records](crate::transactions::commits).
+    pub commit_records: u32,
     /// The user who is being restored. This is not stored, so it is lost together with the leadership.
     pub guard: Option<Guard>,
 }
@@ -61,16 +65,33 @@ impl ShardHead {
     }
 
     fn decode(stored: Bytes) -> Result<ShardHead, Failure> {
-        let StoredHead { clock_ms, revision, catalog_index, security_index, expiring_values, own_slots } =
+        let stored =
             StoredHead::decode(stored).map_err(|error| Failure::internal(format!("the stored head: {error}")))?;
-        Ok(ShardHead { clock_ms, revision, catalog_index, security_index, expiring_values, own_slots, guard: None })
+        Ok(ShardHead {
+            clock_ms: stored.clock_ms,
+            revision: stored.revision,
+            catalog_index: stored.catalog_index,
+            security_index: stored.security_index,
+            expiring_values: stored.expiring_values,
+            own_slots: stored.own_slots,
+            lock_buckets: stored.lock_buckets,
+            commit_records: stored.commit_records,
+            guard: None,
+        })
     }
 
     /// Returns the effect that stores the head.
     pub fn effect(&self) -> Effect {
-        let ShardHead { clock_ms, revision, catalog_index, security_index, expiring_values, own_slots, guard: _ } =
-            *self;
-        let stored = StoredHead { clock_ms, revision, catalog_index, security_index, expiring_values, own_slots };
+        let stored = StoredHead {
+            clock_ms: self.clock_ms,
+            revision: self.revision,
+            catalog_index: self.catalog_index,
+            security_index: self.security_index,
+            expiring_values: self.expiring_values,
+            own_slots: self.own_slots,
+            lock_buckets: self.lock_buckets,
+            commit_records: self.commit_records,
+        };
         effect::put(Table::Meta, Bytes::from_static(Self::KEY), stored.encode_to_vec().into())
     }
 

@@ -12,7 +12,9 @@ use crate::state::bounds::{check_key, check_value};
 use crate::state::encoding::{decode_header, decode_value, encode_value, expiry_key};
 use crate::state::view::WithErased;
 use crate::state::write_set::WriteSet;
-use crate::{ExpiryCheck, ShardHead, View, Visit};
+use crate::tables::database_keys::database_of_entry;
+use crate::transactions::{Isolation, Reach, Replay, Within};
+use crate::{ExpiryCheck, ShardHead, View, Visit, restoring};
 
 /// A batch or a transaction may read this many times as much as it may write.
 const READ_PER_WRITTEN_BYTE: usize = 16;
@@ -49,6 +51,8 @@ impl Value {
 /// The shard changes only when the effects from [`finish`](Self::finish) are proposed, so dropping a transaction undoes it.
 pub struct Transaction<'v> {
     view: &'v dyn View,
+    /// The same as `view`, if the command is [isolated](Self::isolated).
+    isolation: Option<&'v Isolation<'v>>,
     head: ShardHead,
     expiry: ExpiryCheck,
     limits: Limits,
@@ -82,6 +86,7 @@ impl<'v> Transaction<'v> {
     pub fn new(view: &'v dyn View, head: ShardHead, limits: &Limits) -> Self {
         Transaction {
             view,
+            isolation: None,
             head,
             expiry: ExpiryCheck::at(head.clock_ms),
             limits: *limits,
@@ -91,6 +96,32 @@ impl<'v> Transaction<'v> {
             read_bytes_max: limits.write_set_bytes.saturating_mul(READ_PER_WRITTEN_BYTE),
             admitted: None,
         }
+    }
+
+    /// Like [`new`](Self::new), for a command that must respect locks, and may use other shards.
+    pub fn isolated(isolation: &'v Isolation<'v>, head: ShardHead, limits: &Limits) -> Self {
+        Transaction { isolation: Some(isolation), ..Transaction::new(isolation, head, limits) }
+    }
+
+    /// Whether this run will be thrown away, since it has met a lock or missed another shard's data. It must leave no traces.
+    #[inline]
+    pub fn is_discarded(&self) -> bool {
+        self.isolation.is_some_and(Isolation::is_discarded)
+    }
+
+    /// Returns what a procedure must see in each run, if this is a transaction across shards.
+    #[inline]
+    pub fn replay(&self) -> Option<Replay> {
+        self.isolation?.replay()
+    }
+
+    /// Returns how many bytes the owner of an entry has stored, if that is in another shard.
+    pub fn remote_stored_bytes(&self, table: Table, key: &[u8], owner: &[u8]) -> Option<u64> {
+        self.isolation?.remote_stored_bytes(table, key, owner)
+    }
+
+    fn is_remote(&self, key: &[u8]) -> bool {
+        self.isolation.is_some_and(|isolation| isolation.is_remote(Table::Data, key))
     }
 
     /// Makes all further writes fail with `READ_ONLY`, or allows writes again.
@@ -163,9 +194,9 @@ impl<'v> Transaction<'v> {
         (self.head.catalog_index, self.head.security_index) = (0, 0);
     }
 
-    /// Like [`Self::read`], but ignores the transaction's own writes.
+    /// Like [`Self::read`], but ignores the transaction's own writes. Another shard's entry that was never read counts as missing.
     pub fn read_before(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Failure> {
-        Ok(self.view.get(table, key)?)
+        Ok(self.isolation.map_or_else(|| self.view.get(table, key), |isolation| isolation.get_if_known(table, key))?)
     }
 
     /// Returns the value stored under a key in a table, exactly as it was written.
@@ -201,7 +232,7 @@ impl<'v> Transaction<'v> {
     /// `VALUE_TOO_LARGE` or `WRITE_SET_TOO_LARGE`.
     pub fn put(&mut self, key: Bytes, value: Bytes, expires_at_ms: u64, flags: u32) -> Result<u64, Failure> {
         // The old value is only needed to remove its expiry index entry, which it cannot have if no value has an expiry.
-        let replaced = if self.head.expiring_values == 0 { None } else { self.stored(&key)? };
+        let replaced = if self.head.expiring_values == 0 || self.is_remote(&key) { None } else { self.stored(&key)? };
         self.put_over(replaced.as_ref(), key, value, expires_at_ms, flags)
     }
 
@@ -224,9 +255,23 @@ impl<'v> Transaction<'v> {
         end: Option<&[u8]>,
         visit: &mut impl FnMut(&[u8], Option<Value>) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
+        self.scan_within(Reach::Cluster, start, end, visit)
+    }
+
+    /// Like [`scan`](Self::scan), but only asks other shards, and waits for locks, as far as `reach` requires.
+    pub fn scan_within(
+        &self,
+        reach: Reach<'_>,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut impl FnMut(&[u8], Option<Value>) -> ControlFlow<()>,
+    ) -> Result<(), Failure> {
         let mut failed = None;
-        self.scan_table(Table::Data, start, end, &mut |key, stored| {
-            if self.head.own_slots.is_some_and(|own| own.has_leftovers && !own.range().has_key(key)) {
+        let within = self.isolation.map(|isolation| Within(isolation, reach));
+        let view = within.as_ref().map_or(self.view, |within| within);
+        let own = self.head.own_slots.filter(|own| own.has_leftovers && within.is_none());
+        self.writes.scan_over(view, Table::Data, start, end, &mut |key, stored| {
+            if stored.is_empty() || own.is_some_and(|own| !own.range().has_key(key)) {
                 return visit(key, None);
             }
             let live = decode_header(stored).map(|header| !self.expiry.has_passed(header.expires_at_ms));
@@ -267,6 +312,18 @@ impl<'v> Transaction<'v> {
     /// Returns the effects, one for each written key, and the new head. The effects do not store the head: see [`ShardHead::effect`].
     pub fn finish(self) -> (Vec<Effect>, ShardHead) {
         (self.writes.into_effects(), self.head)
+    }
+
+    /// Applies a write that another shard's transaction has committed. It keeps its version, and no limit applies.
+    pub(crate) fn apply_remote(&mut self, write: &Effect) -> Result<(), Failure> {
+        if write.table() == Table::Data {
+            self.note_change(&write.key)?;
+        } else if let Some(id) = database_of_entry(&write.key).filter(|_| self.head.guard.is_some())
+            && self.read(write.table(), &write.key)?.is_none()
+        {
+            self.note_new_database(id.slot());
+        }
+        restoring::load(write, self)
     }
 
     /// Returns the expiry of a value that is written now with this time to live; 0 if it never expires. If the sum overflows, returns the
@@ -368,7 +425,8 @@ impl<'v> Transaction<'v> {
 
     /// Updates the expiry index after a value was written. Does not check the write-set limit, so that it cannot fail after that write.
     pub(crate) fn move_expiry(&mut self, key: &Bytes, from_ms: u64, to_ms: u64) {
-        if from_ms == to_ms {
+        // Another shard keeps its own index.
+        if from_ms == to_ms || self.is_remote(key) {
             return;
         }
         if from_ms != 0 {
@@ -384,6 +442,9 @@ impl<'v> Transaction<'v> {
     fn write_within_limit(&mut self, table: Table, key: Bytes, value: Option<Bytes>) -> Result<(), Failure> {
         if self.read_only {
             return Err(Failure::new(Reason::ReadOnly, "a read-only procedure cannot write"));
+        }
+        if let Some(isolation) = self.isolation {
+            isolation.check_write(table, &key)?;
         }
         let limit = self.limits.write_set_bytes;
         self.writes

@@ -1,34 +1,42 @@
 //! Confines a call to what its library may do.
 
 use cirrus_access::{Action, Decision, Policy, Resource};
-use cirrus_procedures::{KeyScope, ShardScope};
+use cirrus_engine::transactions::Reach;
+use cirrus_procedures::KeyScope;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
-use cirrus_proto::v1::SqlDatabase;
+use cirrus_proto::v1::{ProcedureDeclaration, SlotRange, SqlDatabase};
 
 use crate::rights::Rights;
 
 /// The scope of a call in a cluster that checks rights.
 pub(super) struct LibraryScope<'a> {
-    pub(super) shard: ShardScope<'a>,
+    /// The slots of the call's shard.
+    pub(super) slots: SlotRange,
     pub(super) rights: &'a Rights,
     pub(super) policy: &'a Policy,
-    /// The library, and whether the function declares that it reaches the whole shard.
-    pub(super) library: (&'a str, bool),
+    pub(super) library: &'a str,
+    pub(super) declaration: Option<&'a ProcedureDeclaration>,
     /// The users of the call's keys.
     pub(super) users: Vec<&'a [u8]>,
 }
 
 impl LibraryScope<'_> {
     fn decide(&self, action: Action, resource: &Resource<'_>) -> Decision<'_> {
-        self.policy.decide_for_library(self.library, &self.users, action, resource)
+        let is_reached = match (self.reach(), resource) {
+            (Reach::Users(_), _) => false,
+            (Reach::Shard(_), Resource::Key(key)) => self.slots.has_key(key),
+            (Reach::Shard(_), Resource::Database(user, _)) => self.slots.covers(SlotRange::of_user(user)),
+            (Reach::Shard(_) | Reach::Cluster, _) => true,
+        };
+        self.policy.decide_for_library((self.library, is_reached), &self.users, action, resource)
     }
 
     fn require(&self, action: Action, resource: &Resource<'_>) -> Result<(), Failure> {
         match self.decide(action, resource) {
             decision if decision.allowed => Ok(()),
             denial => {
-                self.rights.enforce(&Caller::account(&format!("library {}", self.library.0)), denial, action, resource)
+                self.rights.enforce(&Caller::account(&format!("library {}", self.library)), denial, action, resource)
             }
         }
     }
@@ -36,8 +44,15 @@ impl LibraryScope<'_> {
 
 impl KeyScope for LibraryScope<'_> {
     fn check(&self, key: &[u8]) -> Result<(), Failure> {
-        self.require(Action::Read, &Resource::Key(key))?;
-        self.shard.check(key)
+        self.require(Action::Read, &Resource::Key(key))
+    }
+
+    fn reach(&self) -> Reach<'_> {
+        match self.declaration {
+            Some(declaration) if declaration.reaches_cluster => Reach::Cluster,
+            Some(declaration) if declaration.reaches_shard => Reach::Shard(&self.users),
+            _ => Reach::Users(&self.users),
+        }
     }
 
     fn check_write(&self, key: &[u8]) -> Result<(), Failure> {
@@ -51,10 +66,7 @@ impl KeyScope for LibraryScope<'_> {
     fn check_database(&self, database: &SqlDatabase, writes: bool) -> Result<(), Failure> {
         let resource = Resource::Database(&database.user, &database.dbname);
         self.require(Action::Read, &resource)?;
-        if writes {
-            self.require(Action::Write, &resource)?;
-        }
-        self.shard.check_database(database, writes)
+        if writes { self.require(Action::Write, &resource) } else { Ok(()) }
     }
 
     fn check_stash(&self) -> Result<(), Failure> {

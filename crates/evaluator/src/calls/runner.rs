@@ -6,7 +6,7 @@ use std::time::Duration;
 use cirrus_engine::Transaction;
 use cirrus_engine::schedules::{Tick, call_at};
 use cirrus_procedures::{
-    Arguments, CallControl, CallOutcome, CallResult, Invocation, KeyScope, Runtime, ShardScope, Trace,
+    AnyKey, Arguments, CallControl, CallOutcome, CallResult, Invocation, KeyScope, Runtime, Trace,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::ProcedureName;
@@ -245,18 +245,20 @@ impl CallRunner {
             self.quick.record(&request.procedure, None);
             return Err(Stopped::NeedsOwnThread);
         }
-        let scope =
-            ShardScope::new(self.shard_id, self.catalog.slots_of(self.shard_id, transaction.head())?, &request.key);
         let ProcedureName { library, function, .. } = chosen.procedure;
         let policy = self.rights.policy();
-        let confined = policy.is_enforced().then(|| LibraryScope {
-            shard: scope,
-            rights: &self.rights,
-            policy: &policy,
-            library: (library, chosen.declaration().is_some_and(|declaration| declaration.reaches_shard)),
-            users: [&request.key].into_iter().chain(&request.more_keys).map(|key| routing_key(key)).collect(),
+        let confined = policy.is_enforced().then(|| {
+            Ok::<_, Failure>(LibraryScope {
+                slots: self.catalog.slots_of(self.shard_id, transaction.head())?,
+                rights: &self.rights,
+                policy: &policy,
+                library,
+                declaration: chosen.declaration(),
+                users: [&request.key].into_iter().chain(&request.more_keys).map(|key| routing_key(key)).collect(),
+            })
         });
-        let scope = confined.as_ref().map_or(&scope as &dyn KeyScope, |confined| confined);
+        let confined = confined.transpose()?;
+        let scope = confined.as_ref().map_or(&AnyKey as &dyn KeyScope, |confined| confined);
         let invocation = Invocation {
             library: &runnable.source,
             required: &runnable.required,
@@ -284,6 +286,10 @@ impl CallRunner {
             permit.give_up(cpu, began + took);
             self.quick.record(&request.procedure, None);
             return Err(Stopped::NeedsOwnThread);
+        }
+        if transaction.is_discarded() {
+            permit.give_up(cpu, began + took);
+            return Ok(outcome?);
         }
         permit.end(&outcome, cpu, began + took);
         match databases.was_used() {

@@ -1,14 +1,16 @@
 //! Gives the shards' executors access to this node's replica of the catalog.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use cirrus_engine::transactions::Boundary;
 use cirrus_engine::{ShardHead, describe};
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{Schedule, SlotRange};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_replication::{Replication, StateView};
 use cirrus_sql::Schema;
 use cirrus_storage::ShardState;
@@ -34,6 +36,8 @@ pub(crate) struct CatalogHandle {
     replication: OnceLock<(Weak<Replication>, u32)>,
     libraries: LibraryCache,
     schemas: SchemaCache,
+    /// Whether the cluster is known to allow transactions across shards.
+    has_transactions: AtomicBool,
 }
 
 /// The library version that a call runs, according to this node's catalog.
@@ -71,6 +75,17 @@ impl CatalogHandle {
         let slots =
             head.own_slots.map(|own| own.range()).or_else(|| Some(SlotRange::at_founding(shard_id, first()?.1)));
         slots.ok_or_else(|| Failure::new(Reason::NotReady, format!("the replica of shard {shard_id} is still empty")))
+    }
+
+    /// Returns where the data shard with this head ends.
+    pub(crate) fn boundary(&self, shard_id: u32, head: &ShardHead) -> Result<Boundary, Failure> {
+        let is_open = self.has_transactions.load(Relaxed) || {
+            let replication = self.replication.get().and_then(|(replication, _)| replication.upgrade());
+            let is_open =
+                replication.is_some_and(|replication| replication.feature_level() >= feature_level::TRANSACTIONS);
+            self.has_transactions.fetch_or(is_open, Relaxed) || is_open
+        };
+        Ok(Boundary { slots: self.slots_of(shard_id, head)?, is_open })
     }
 
     /// Waits until this node's catalog has reached the log index that the command names, if any. The index comes from another node and may

@@ -42,7 +42,7 @@ impl ShardEvaluator {
             self.shares.charge_bytes(claim, transaction.read_bytes(), false);
             outcome?
         };
-        if policy.has_byte_quotas() {
+        if policy.has_byte_quotas() && !transaction.is_discarded() {
             self.stored.count(self.shard_id, &policy, transaction, before)?;
         }
         self.shares.charge_bytes(claim, transaction.write_set_bytes(), true);

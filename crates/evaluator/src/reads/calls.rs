@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-use cirrus_engine::{ShardHead, Transaction};
-use cirrus_proto::Failure;
+use cirrus_engine::transactions::Isolation;
+use cirrus_engine::{Scope, ShardHead, Transaction};
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{CallRequest, CallResponse};
+use cirrus_proto::v1::{CallRequest, CallResponse, ReadConsistency};
+use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Shard, SnapshotView, Stopped, is_final};
 use tokio::time::Instant;
 
@@ -43,7 +44,8 @@ impl ReadCalls {
     ///
     /// # Errors
     /// NOT_READ_ONLY if the version to run does not declare the function read-only; PROCEDURE_SUSPENDED, LIBRARY_BUSY,
-    /// LIBRARY_BUDGET_EXCEEDED; DEADLINE_EXCEEDED. The answer contains the call's own errors.
+    /// LIBRARY_BUDGET_EXCEEDED; DEADLINE_EXCEEDED. The answer contains the call's own errors, and CROSS_SHARD if the call
+    /// has met a lock or needs other shards. It must then run as a transaction.
     pub(super) async fn run(
         &self,
         shard: &Shard,
@@ -55,7 +57,8 @@ impl ReadCalls {
         self.context.governor.admit_arriving(&self.context.catalog, shard, &request)?;
         let (shard_id, limits) = (shard.id(), self.context.limits);
         let (clock, shares) = (shard.clock().clone(), self.context.shares.clone());
-        let key = request.key.clone();
+        let (key, catalog) = (request.key.clone(), self.context.catalog.clone());
+        let is_stale = request.consistency() == ReadConsistency::Stale;
         let read = move |Reader { runner, sql }: &mut Reader, view: &SnapshotView<'_>| {
             runner.serve(shard_id);
             let stored = ShardHead::load(view)?;
@@ -63,7 +66,11 @@ impl ReadCalls {
             if time == ReadTime::Now {
                 head.advance_to(clock.now());
             }
-            let mut transaction = Transaction::new(view, head, &limits);
+            let boundary = catalog.boundary(shard_id, &head)?;
+            // A stale read ignores locks.
+            let locks = ShardHead { lock_buckets: if is_stale { 0 } else { head.lock_buckets }, ..head };
+            let isolation = Isolation::new(view, &locks, boundary, Scope::Keys(&request.key, &request.more_keys));
+            let mut transaction = Transaction::isolated(&isolation, head, &limits);
             let claim = Claim::of_caller(caller.as_ref(), routing_key(&request.key));
             shares.check_debt(claim)?;
             let answer = match shares.measure(claim, || runner.read(&request, &mut transaction, sql)) {
@@ -75,6 +82,10 @@ impl ReadCalls {
             };
             // A call that was killed must not run again.
             let is_final = answer.as_ref().is_err_and(|failure| is_final(failure.reason));
+            let was_killed = answer.as_ref().is_err_and(|failure| failure.reason == Reason::CallKilled);
+            if transaction.is_discarded() && !was_killed {
+                return Ok(Timed { answer: Err(Failure::cross_shard()), relies_on_clock: false });
+            }
             let relies_on_clock = !is_final && transaction.expiry().latest_ms() > stored.clock_ms;
             Ok(Timed { answer, relies_on_clock })
         };

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cirrus_access::{Action, Resource, needs};
-use cirrus_engine::{ExpiryCheck, Source, View, describe_query, get, shard_scan, slots_of_query};
+use cirrus_engine::{ExpiryCheck, Source, View, describe_query, footprint_of_query, get, shard_scan, slots_of_query};
 use cirrus_proto::internal::v1::query::Kind;
 use cirrus_proto::internal::v1::{Query, QueryResult, ScheduleList, ScheduleProgressResult, query_result};
 use cirrus_proto::limits::Limits;
@@ -46,6 +46,12 @@ impl Reader {
             let policy = self.rights.for_read(shard, query.consistency(), deadline).await?;
             self.rights.check_quietly(&policy, caller, |check| needs::of_query(query, check))?;
             checked = Some((caller, policy));
+        }
+        if query.consistency() != ReadConsistency::Stale
+            && shard.may_have_locks()
+            && let Some(footprint) = footprint_of_query(query)
+        {
+            Box::pin(shard.await_unlocked(footprint, deadline)).await?;
         }
         let mut answer = self.read_on_time(shard, query, deadline).await;
         if let (Ok(answer), Some((caller, policy))) = (&mut answer, checked) {

@@ -3,7 +3,7 @@
 //! No replica stores these sums, since every write would have to read the old value. The leader measures them now and then, and adds what
 //! users with a quota write in between. A new leader knows nothing until it has measured, so a user can exceed a quota by a little.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -84,7 +84,13 @@ impl StoredBytes {
         }
     }
 
-    /// Counts what a command has written. Fails if that takes a user above its quota, but never if the user's data shrinks.
+    /// Returns what a user has stored, as far as it is known.
+    pub(crate) fn of_user(&self, shard_id: u32, user: &[u8]) -> u64 {
+        self.0.lock().get(&shard_id).and_then(|sums| sums.get(user)).copied().unwrap_or(0)
+    }
+
+    /// Counts what a command has written. Fails if that takes a user above its quota, but never if the user's data shrinks. The users of
+    /// other shards are only checked, since their own shards count the writes.
     pub(crate) fn count(
         &self,
         shard_id: u32,
@@ -92,20 +98,12 @@ impl StoredBytes {
         transaction: &Transaction<'_>,
         since: Savepoint,
     ) -> Result<(), Failure> {
-        let mut changes: HashMap<Vec<u8>, (u64, i64)> = HashMap::new();
-        for table in tables::with_user_data() {
-            for (key, stored) in transaction.written_after(since, table) {
-                let Some(user) = owner_of(table, key, true) else { continue };
-                let Some(quota) = policy.quota(&user).filter(|quota| quota.stored_bytes > 0) else { continue };
-                let size = |stored: Option<&Bytes>| stored.map_or(0, |stored| (key.len() + stored.len()) as i64);
-                let growth = size(stored) - size(transaction.read_before(table, key)?.as_ref());
-                changes.entry(user.into_owned()).or_insert((quota.stored_bytes, 0)).1 += growth;
-            }
-        }
+        let changes = changes(policy, transaction, since)?;
         let mut shards = self.0.lock();
         let sums = shards.entry(shard_id).or_default();
-        for (user, (limit, growth)) in &changes {
-            let actual = sums.get(&user[..]).copied().unwrap_or(0).saturating_add_signed(*growth);
+        for (user, Change { limit, growth, stored_elsewhere }) in &changes {
+            let stored = stored_elsewhere.or_else(|| sums.get(&user[..]).copied());
+            let actual = stored.unwrap_or(0).saturating_add_signed(*growth);
             if *growth > 0 && actual > *limit {
                 let text =
                     format!("user {} would store {actual} bytes, above its quota of {limit}", user.escape_ascii());
@@ -113,7 +111,50 @@ impl StoredBytes {
                 return Err(failure.with("limit", limit).with("actual", actual));
             }
         }
-        changes.iter().for_each(|(user, (_, growth))| add(sums, user, *growth));
+        let own = changes.iter().filter(|(_, change)| change.stored_elsewhere.is_none());
+        own.for_each(|(user, change)| add(sums, user, change.growth));
         Ok(())
     }
+
+    /// Counts the writes of another shard's transaction, which has checked the quotas.
+    pub(crate) fn count_committed(
+        &self,
+        shard_id: u32,
+        policy: &Policy,
+        transaction: &Transaction<'_>,
+        since: Savepoint,
+    ) -> Result<(), Failure> {
+        for (user, change) in changes(policy, transaction, since)? {
+            add(self.0.lock().entry(shard_id).or_default(), &user, change.growth);
+        }
+        Ok(())
+    }
+}
+
+/// What a command does to a user with a quota, in bytes.
+struct Change {
+    limit: u64,
+    growth: i64,
+    /// What the user has stored, if it belongs to another shard.
+    stored_elsewhere: Option<u64>,
+}
+
+fn changes(
+    policy: &Policy,
+    transaction: &Transaction<'_>,
+    since: Savepoint,
+) -> Result<BTreeMap<Vec<u8>, Change>, Failure> {
+    let mut changes = BTreeMap::new();
+    for table in tables::with_user_data() {
+        for (key, stored) in transaction.written_after(since, table) {
+            let Some(user) = owner_of(table, key, true) else { continue };
+            let Some(quota) = policy.quota(&user).filter(|quota| quota.stored_bytes > 0) else { continue };
+            let size = |stored: Option<&Bytes>| stored.map_or(0, |stored| (key.len() + stored.len()) as i64);
+            let growth = size(stored) - size(transaction.read_before(table, key)?.as_ref());
+            let stored_elsewhere = transaction.remote_stored_bytes(table, key, &user);
+            let unchanged = Change { limit: quota.stored_bytes, growth: 0, stored_elsewhere };
+            changes.entry(user.into_owned()).or_insert(unchanged).growth += growth;
+        }
+    }
+    Ok(changes)
 }

@@ -115,8 +115,13 @@ fn hex_decode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Retur
 }
 
 fn uuid(context: &Context, lua: &Lua, _: &[Value]) -> Result<Returned, Raised> {
-    let uuid = match context.platform() {
-        simulated if simulated.is_simulated() => {
+    let uuid = match (&mut *context.uuid_seed().lock(), context.platform()) {
+        (Some(seed), _) => {
+            // A UUID shows only half of the next seed, so nobody can predict the following ones.
+            *seed = <sha2::Sha256 as sha2::Digest>::digest(*seed).into();
+            Builder::from_random_bytes(std::array::from_fn(|index| seed[index])).into_uuid()
+        }
+        (None, simulated) if simulated.is_simulated() => {
             let bytes = (u128::from(simulated.random()) << 64 | u128::from(simulated.random())).to_be_bytes();
             Builder::from_random_bytes(bytes).into_uuid()
         }

@@ -23,7 +23,7 @@
 //! A value that is stored without `ttl_ms` never expires, even if the previous value would have. Only `kv.append` and `kv.incr` keep the
 //! previous expiry. The condition `if_version = 0` holds if there is no value, since `kv.version` returns 0 for a missing value.
 //!
-//! `kv.scan` sees only the keys of the call's shard. It returns at most `limit` pairs, and never more pairs or bytes than fit in the node's
+//! `kv.scan` sees the keys of all shards. It returns at most `limit` pairs, and never more pairs or bytes than fit in the node's
 //! scan page. If pairs remain, the second result is the key to pass as `from` to continue; otherwise it is nil.
 
 use bytes::Bytes;
@@ -198,7 +198,8 @@ fn push_pair(lua: &Lua, pairs: &Table, key: &[u8], value: &[u8]) -> mlua::Result
 }
 
 fn now(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
-    one(Value::Number(access.transaction.now_ms() as f64))
+    let replayed = access.transaction.replay().and_then(|replay| replay.now_ms);
+    one(Value::Number(replayed.unwrap_or(access.transaction.now_ms()) as f64))
 }
 
 /// A stored value's metadata, as set by a call's options.

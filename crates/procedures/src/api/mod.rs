@@ -2,8 +2,8 @@
 //! not access keys ([`pure`]).
 //!
 //! The first two groups are lists of [`Operation`]s. Each virtual machine binds every operation to a Lua function once. While a call runs,
-//! the operations use its [`Access`] to the shard. Every operation checks its number of arguments, and that each key belongs to the call's
-//! shard.
+//! the operations use its [`Access`] to the shard. Every operation checks its number of arguments, and that the call may use each
+//! key.
 
 mod crypto;
 pub(crate) mod extension;
@@ -135,7 +135,7 @@ impl<'a, 'v> Access<'a, 'v> {
         mut visit: impl FnMut(&[u8], Bytes) -> mlua::Result<bool>,
     ) -> Result<(), Raised> {
         let mut goes_on = Ok(true);
-        self.transaction.scan(start, end, &mut |key, stored| {
+        self.transaction.scan_within(self.scope.reach(), start, end, &mut |key, stored| {
             let stored = stored.filter(|_| self.scope.shows(key));
             goes_on = check_budget(self.budget).and_then(|()| stored.map_or(Ok(true), |live| visit(key, live.value)));
             if matches!(goes_on, Ok(true)) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -152,7 +152,7 @@ impl<'a, 'v> Access<'a, 'v> {
         state.downcast_mut().ok_or_else(|| Failure::internal("the runtime has the state of another extension"))
     }
 
-    /// Converts a key argument. Checks that the key is neither empty nor too long, and that it belongs to this shard.
+    /// Converts a key argument. Checks that the key is neither empty nor too long, and that the call may read it.
     pub fn key(&self, lua: &Lua, value: &Value) -> Result<Bytes, Raised> {
         let key = expect_text(lua, "key", value)?;
         let limit = self.transaction.limits().key_bytes;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use mlua::{Function, IntoLua, Lua, MultiValue, Table, Value};
+use parking_lot::Mutex;
 
 use super::{Raised, check_argument_count, check_budget, define};
 use crate::errors::OUT_OF_MEMORY;
@@ -23,6 +24,8 @@ pub(crate) struct Bounds {
     pub(crate) budget: Arc<CpuBudget>,
     pub(crate) memory_bytes: AtomicUsize,
     pub(crate) platform: Platform,
+    /// If set, UUIDs are derived from it.
+    pub(crate) uuid_seed: Mutex<Option<[u8; 32]>>,
 }
 
 /// The data that all these functions share within one virtual machine.
@@ -37,6 +40,10 @@ pub struct Context {
 impl Context {
     pub(super) fn budget(&self) -> &CpuBudget {
         &self.bounds.budget
+    }
+
+    pub(super) fn uuid_seed(&self) -> &Mutex<Option<[u8; 32]>> {
+        &self.bounds.uuid_seed
     }
 
     pub(super) fn platform(&self) -> &Platform {

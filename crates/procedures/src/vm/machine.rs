@@ -147,6 +147,7 @@ impl VirtualMachine {
             budget: Arc::clone(&budget),
             memory_bytes: AtomicUsize::new(0),
             platform: platform.clone(),
+            uuid_seed: Default::default(),
         });
         let context =
             pure::install(&lua, &globals, &function("wrap")?, &function("place")?, &bounds, pure_functions())?;
@@ -254,9 +255,17 @@ impl VirtualMachine {
         let used = self.heap.begin(&self.lua, limits.call_memory_bytes);
         self.lua.set_memory_limit(used + limits.call_memory_bytes)?;
         if self.seeded.swap(false, Relaxed) {
+            *self.bounds.uuid_seed.lock() = None;
             self.seed.call::<()>(self.bounds.platform.random() as i32)?;
         }
         Ok(())
+    }
+
+    /// Makes the random numbers and UUIDs of the call that has begun depend only on this seed.
+    pub(crate) fn seed_with(&self, seed: [u8; 32]) -> mlua::Result<()> {
+        self.seeded.store(true, Relaxed);
+        *self.bounds.uuid_seed.lock() = Some(seed);
+        self.seed.call(i32::from_le_bytes([seed[0], seed[1], seed[2], seed[3]]))
     }
 
     /// Loads bytecode from [`compile`](crate::library::compile). The returned function belongs to this virtual machine.

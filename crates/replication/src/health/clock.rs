@@ -197,6 +197,16 @@ impl ShardClock {
         Ok(head)
     }
 
+    /// Moves on to a time of another shard, so that the next command here comes after what has happened there. Ignores a time that is so
+    /// far ahead that its clock must be wrong, since values would expire too early.
+    pub fn catch_up(&self, other_ms: u64) {
+        let node_ms = self.node.now().now_ms;
+        let mut reading = self.stored.lock();
+        if other_ms > reading.slowed_ms() && other_ms <= node_ms.saturating_add(4 * SKEW_MAX_MS) {
+            *reading = Reading { at: Instant::now(), unix_ms: other_ms };
+        }
+    }
+
     /// Continues from the stored clock if that is ahead of the shard's time.
     pub(crate) fn follow(&self, stored: ShardHead) {
         self.node.note_committed(stored.clock_ms);

@@ -55,6 +55,7 @@ use crate::replication::supervisor::{Restarts, stop_groups_if_log_fails, stop_ou
 use crate::replication::trimming::keep_logs_short;
 use crate::shard::evaluator::Evaluator;
 use crate::shard::read_index::ReadIndex;
+use crate::shard::transactions::Handover;
 use crate::shard::{Shard, ShardContext};
 use crate::snapshot::followers::TRANSFERS_MAX;
 use crate::timing::Timing;
@@ -108,6 +109,7 @@ pub struct Replication {
     peer_records: Arc<PeerRecordsFile>,
     make_evaluator: MakeEvaluator,
     restarts: Restarts,
+    handovers: parking_lot::Mutex<Option<mpsc::UnboundedReceiver<Handover>>>,
 }
 
 impl Replication {
@@ -146,7 +148,9 @@ impl Replication {
         peers.recall(records);
         // Remove snapshots that are left over from an earlier run of the node.
         remove_directory(&*config.machine.disk, &config.data_dir.join("snapshots")).map_err(Failure::internal)?;
+        let (handover_sender, handovers) = mpsc::unbounded_channel();
         let context = ShardContext {
+            handovers: handover_sender,
             log: log.clone(),
             links: Arc::new(Links::new(peers.clone(), config.machine.connector.clone())),
             timing: config.timing.clone(),
@@ -172,6 +176,7 @@ impl Replication {
             config.timing.clone(),
         ));
         let replication = Arc::new(Replication {
+            handovers: Some(handovers).into(),
             context,
             files: ReplicaFiles::new(config.data_dir.clone(), config.machine.disk.clone(), resources),
             groups,
@@ -182,6 +187,11 @@ impl Replication {
             config,
         });
         Ok((replication, wanted_receiver))
+    }
+
+    /// Returns the commands that need other shards, as the executors find them. Only the first call gets them.
+    pub fn take_handovers(&self) -> Option<mpsc::UnboundedReceiver<Handover>> {
+        self.handovers.lock().take()
     }
 
     /// Returns this node's identity, as others know it.
@@ -315,6 +325,7 @@ fn describe_metrics() {
     metrics::describe_histogram!("cirrus_batch_commands", "Commands in a proposal");
     metrics::describe_histogram!("cirrus_commit_seconds", "From a proposal until the leader has applied it");
     metrics::describe_histogram!("cirrus_evaluate_seconds", "Time for evaluating the commands of a proposal");
+    metrics::describe_histogram!("cirrus_lock_wait_seconds", "How long commands that met a lock have waited");
     metrics::describe_histogram!("cirrus_read_index_reads", "Reads that one round of messages confirmed");
     metrics::describe_counter!("cirrus_commands_yielded_total", "Slow commands that let others pass");
     metrics::describe_counter!("cirrus_evaluator_panics_total", "Commands that caused a panic");

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use cirrus_engine::{Overlay, ShardHead, Transaction, View, record_of, split};
+use cirrus_engine::transactions::Isolation;
+use cirrus_engine::{ShardHead, Transaction, View, describe, record_of, split};
 use cirrus_machine::threads;
-use cirrus_proto::cipher::{Cipher, Sealer};
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::Reply;
 use cirrus_proto::internal::v1::command::Kind;
@@ -30,9 +30,12 @@ use tokio::time::Instant;
 
 use crate::health::clock::ShardClock;
 use crate::shard::evaluator::{Evaluator, Preparation, Prepared, Stopped, ThreadKind};
-use crate::shard::mailbox::{CommandResult, Envelope, QueueDepth};
+use crate::shard::mailbox::{CommandResult, Envelope};
 use crate::shard::queue::Queue;
 use crate::shard::sealing::seal;
+use crate::shard::term::Leadership;
+use crate::shard::transactions::conflicts::{Conflicts, Obstacle};
+use crate::shard::transactions::parking::Parking;
 use crate::state_view::{MemoryView, SnapshotView, StateView};
 
 /// Maximum number of commands in one proposal.
@@ -48,34 +51,6 @@ pub(crate) const OWN_TIME_TARGET: Duration = Duration::from_millis(10);
 const SLOW_COMMAND: Duration = Duration::from_millis(20);
 /// A command whose preparation was outdated this often holds its shard up instead, so that it does not starve.
 const YIELDS_MAX: u8 = 3;
-
-/// The executor's state for a term in which this replica leads.
-pub(crate) struct Leadership {
-    pub(crate) term: u64,
-    pub(crate) head: ShardHead,
-    /// The time in the last head that was stored, or that a proposal in flight will store.
-    pub(crate) stored_clock_ms: u64,
-    pub(crate) overlay: Overlay,
-    /// The sequence number of the last proposal that was passed to Raft.
-    pub(crate) sequence: u64,
-    /// Number of proposals in flight.
-    pub(crate) in_flight: usize,
-    /// The sequence number of the last proposal that splits the shard.
-    pub(crate) split_sequence: Option<u64>,
-    /// Whether a proposal has failed to take effect. If so, no command is evaluated until all other proposals in flight have ended.
-    pub(crate) broken: bool,
-    /// The key ring with which the effects in flight were sealed. The overlay has them unsealed, so it must be empty before another key
-    /// ring is used: otherwise a command could read an erased user's value there, and store it under the new key.
-    pub(crate) sealer: Option<Arc<dyn Sealer>>,
-}
-
-impl Leadership {
-    /// Whether the node has another key ring by now.
-    pub(crate) fn has_old_keys(&self, state: &ShardState) -> bool {
-        let address = |sealer: &Arc<dyn Sealer>| Arc::as_ptr(sealer).cast::<()>();
-        state.cipher().and_then(Cipher::sealer).as_ref().map(address) != self.sealer.as_ref().map(address)
-    }
-}
 
 /// The results of the commands that were evaluated for one proposal.
 pub(crate) struct Batch {
@@ -134,7 +109,7 @@ struct Batcher {
     state: Arc<ShardState>,
     clock: Arc<ShardClock>,
     limits: CurrentLimits,
-    depth: QueueDepth,
+    conflicts: Conflicts,
     /// Whether the last batch ended at a command that needs the shard's thread.
     has_deferred: bool,
 }
@@ -153,7 +128,7 @@ impl Evaluation {
         state: Arc<ShardState>,
         clock: Arc<ShardClock>,
         limits: CurrentLimits,
-        depth: QueueDepth,
+        conflicts: Conflicts,
     ) -> Self {
         let batcher = Batcher {
             shard_id,
@@ -162,7 +137,7 @@ impl Evaluation {
             state: state.clone(),
             clock,
             limits: limits.clone(),
-            depth,
+            conflicts,
             has_deferred: false,
         };
         Evaluation { shard_id, state, limits, batcher: Some(Box::new(batcher)), own_thread: None }
@@ -289,7 +264,7 @@ impl Batcher {
                 break;
             }
             let Some(mut envelope) = waiting.pop() else { break };
-            self.depth.release(1);
+            self.conflicts.depth.release(1);
             if !envelope.claim() {
                 // The client gave up while the command waited, and has already received an error.
                 continue;
@@ -304,7 +279,8 @@ impl Batcher {
                 continue;
             }
             let began = (thread == ThreadKind::Own).then(Instant::now);
-            let evaluated = catch_panic(|| self.add_to_batch(leading, &mut envelope, &mut batch, thread));
+            let evaluated =
+                catch_panic(|| self.add_to_batch(leading, &mut envelope, &mut batch, &waiting.parking, thread));
             if began.is_some_and(|began| began.elapsed() > SLOW_COMMAND)
                 && !matches!(evaluated, Ok(Err(Stopped::Yielded | Stopped::NeedsOwnThread)))
             {
@@ -320,11 +296,18 @@ impl Batcher {
                 }
             };
             let result = match evaluated {
-                Ok(reply) => Ok(reply),
+                Ok(Ok(mut reply)) => {
+                    self.conflicts.conclude(&envelope, &mut reply, waiting);
+                    Ok(reply)
+                }
+                Ok(Err(obstacle)) => {
+                    self.conflicts.divert(envelope, *obstacle, leading.head.clock_ms, &mut waiting.parking);
+                    continue;
+                }
                 Err(Stopped::NeedsOwnThread) if thread == ThreadKind::Shared || leading.has_old_keys(&self.state) => {
                     envelope.unclaim();
                     self.has_deferred = true;
-                    self.depth.requeue();
+                    self.conflicts.depth.requeue();
                     waiting.put_back(envelope);
                     break;
                 }
@@ -335,7 +318,7 @@ impl Batcher {
                             .increment(1);
                         envelope.unclaim();
                         envelope.yields += 1;
-                        self.depth.requeue();
+                        self.conflicts.depth.requeue();
                         let preparation = evaluator.preparation(envelope.command.clone());
                         waiting.set_aside(envelope, preparation);
                         continue;
@@ -364,63 +347,98 @@ impl Batcher {
         batch
     }
 
-    /// Evaluates one command, and adds its effects to the batch and the overlay.
+    /// Evaluates one command, and adds its effects to the batch and the overlay, unless it meets an obstacle.
     fn add_to_batch(
         &mut self,
         leading: &mut Leadership,
         envelope: &mut Envelope,
         batch: &mut Batch,
+        parking: &Parking,
         thread: ThreadKind,
-    ) -> Result<Reply, Stopped> {
+    ) -> Result<Result<Reply, Box<Obstacle>>, Stopped> {
         let _evaluating = envelope.span.enter();
         tracing::debug!("evaluate");
         let (memory, state) = (MemoryView::new(&self.state), StateView(&self.state));
         let base: &dyn View = if thread == ThreadKind::Shared { &memory } else { &state };
         let view = leading.overlay.over(base);
-        let limits = self.limits.get();
-        let mut transaction = Transaction::new(&view, leading.head, &limits);
         let Some(evaluator) = &mut self.evaluator else {
             return Err(Failure::internal("a batch began without an evaluator").into());
         };
-        let checked = split::check_slots(&envelope.command, &mut transaction).map_err(Stopped::from);
-        let evaluated = checked.and_then(|()| {
-            if let Some(prepared) = envelope.prepared.take() {
-                evaluator.resume(prepared, envelope.yields < YIELDS_MAX);
+        let (command, sealer, mut head) = (&*envelope.command, leading.sealer.as_deref(), leading.head);
+        split::check_slots(command, &head)?;
+        match self.conflicts.check(envelope, (&view, &head), (leading.term, sealer), parking) {
+            _ if memory.needs_disk() => return Err(Stopped::NeedsOwnThread),
+            checked => {
+                if let Some(obstacle) = checked? {
+                    return Ok(Err(obstacle));
+                }
             }
-            evaluator.evaluate(&envelope.command, &mut transaction, thread)
-        });
+        }
+        let boundary = needs_isolation(command, &head).then(|| evaluator.boundary(&head)).transpose()?;
+        let mut isolation = boundary.map(|boundary| Isolation::new(&view, &head, boundary, describe(command).scope()));
+        if let Some(run) = &envelope.run {
+            isolation = isolation.map(|isolation| isolation.with_remote(&run.remote));
+            head.revision = head.revision.max(run.remote.revision());
+            // A preparation would not see the other shards' data.
+            evaluator.resume(Box::new(()), false);
+        } else if let Some(prepared) = envelope.prepared.take() {
+            evaluator.resume(prepared, envelope.yields < YIELDS_MAX);
+        }
+        let limits = self.limits.get();
+        let mut transaction = match &isolation {
+            Some(isolation) => Transaction::isolated(isolation, head, &limits),
+            None => Transaction::new(&view, head, &limits),
+        };
+        let evaluated = evaluator.evaluate(command, &mut transaction, thread);
         if memory.needs_disk() || leading.has_old_keys(&self.state) {
             return Err(Stopped::NeedsOwnThread);
         }
+        let was_killed = matches!(&evaluated, Err(Stopped::Failed(failure)) if failure.reason == Reason::CallKilled);
+        if let Some(boundary) = boundary.filter(|_| transaction.is_discarded() && !was_killed)
+            && let Some(interruption) = isolation.as_ref().and_then(Isolation::take_interruption)
+        {
+            return Ok(Err(Obstacle::of_run(interruption, boundary)?));
+        }
         batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
         let evaluated = evaluated?;
-        let (effects, head) = transaction.finish();
-        let sealed =
-            self.state.cipher().map(|_| seal(leading.sealer.as_deref(), &**evaluator, &envelope.command, &effects));
-        let (sealed, generations) = sealed.transpose()?.map(|sealed| (sealed.effects, sealed.generations)).unzip();
+        let (mut effects, mut head) = transaction.finish();
+        let seal = |effects: &[pb::Effect]| {
+            self.state.cipher().map(|_| seal(sealer, &**evaluator, command, effects)).transpose()
+        };
+        let (procedure, library_version) = evaluated.procedure.unwrap_or_default();
+        let mut record =
+            (!effects.is_empty()).then(|| pb::CommandRecord { procedure, library_version, ..record_of(command) });
+        if let (Some(run), Some(isolation), Some(record)) = (&envelope.run, &isolation, &mut record)
+            && let writes = isolation.take_remote_effects(&mut effects)
+            && !writes.is_empty()
+        {
+            let writes = seal(&writes)?.map_or(writes, |sealed| sealed.effects);
+            effects.append(&mut run.commit(writes, record, &mut head));
+        }
+        let (sealed, generations) = seal(&effects)?.map(|sealed| (sealed.effects, sealed.generations)).unzip();
         if head.own_slots != leading.head.own_slots {
-            if let Some(Kind::SplitShard(request)) = &envelope.command.kind {
+            if let Some(Kind::SplitShard(request)) = &command.kind {
                 batch.new_shard_head = Some(split::new_head(request, head)?.effect());
             }
             batch.own_slots = head.own_slots;
         }
         leading.head = head;
-        if !effects.is_empty() {
-            let (procedure, library_version) = evaluated.procedure.unwrap_or_default();
-            let effect_count = effects.len() as u32;
-            batch.commands.push(pb::CommandRecord {
-                procedure,
-                library_version,
-                effect_count,
-                generations: generations.unwrap_or_default(),
-                ..record_of(&envelope.command)
-            });
-        }
+        let (effect_count, generations) = (effects.len() as u32, generations.unwrap_or_default());
+        batch.commands.extend(record.map(|record| pb::CommandRecord { effect_count, generations, ..record }));
         leading.overlay.push(leading.sequence + 1, &effects);
         let effects = sealed.unwrap_or(effects);
         batch.bytes += effects.iter().map(effect_bytes).sum::<usize>();
         batch.effects.extend(effects);
-        Ok(evaluated.reply)
+        Ok(Ok(evaluated.reply))
+    }
+}
+
+/// Whether a command may meet a lock, or need another shard.
+#[inline]
+fn needs_isolation(command: &pb::Command, head: &ShardHead) -> bool {
+    match command.kind {
+        Some(Kind::Put(_) | Kind::Delete(_) | Kind::Increment(_)) => head.lock_buckets != 0,
+        _ => describe(command).properties().isolated,
     }
 }
 

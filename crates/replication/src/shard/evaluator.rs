@@ -4,9 +4,11 @@ use std::any::Any;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use cirrus_engine::Transaction;
+use cirrus_engine::transactions::Boundary;
+use cirrus_engine::{ShardHead, Transaction};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Command, Effect, Reply};
+use cirrus_proto::v1::SlotRange;
 
 /// Runs commands. Owns the tools that they need, such as Luau VMs and SQLite connections.
 pub trait Evaluator: Send + 'static {
@@ -21,6 +23,11 @@ pub trait Evaluator: Send + 'static {
 
     /// Whether the command may keep the processor busy for a long time, as users' code can, and therefore needs the shard's own thread.
     fn may_run_long(&self, command: &Command) -> bool;
+
+    /// Returns where the shard ends.
+    fn boundary(&self, _head: &ShardHead) -> Result<Boundary, Failure> {
+        Ok(Boundary { slots: SlotRange::ALL, is_open: false })
+    }
 
     /// Returns the work that prepares a command which has [yielded](Stopped::Yielded).
     fn preparation(&mut self, _command: Arc<Command>) -> Preparation {
@@ -41,7 +48,7 @@ pub trait Evaluator: Send + 'static {
 pub type Preparation = Box<dyn FnOnce(&mut Transaction<'_>) -> Prepared + Send>;
 
 /// The result of a [`Preparation`]. The evaluator must check whether it still holds.
-pub type Prepared = Box<dyn Any + Send>;
+pub type Prepared = Box<dyn Any + Send + Sync>;
 
 /// The thread on which a command is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -37,11 +37,12 @@ use crate::raft::group::Group;
 use crate::raft::splits::Splits;
 use crate::raft::state_machine::read_fence;
 use crate::raft::types::{ApplyOutcome, Completion, ProposalBytes, WriteResult};
-use crate::shard::evaluation::{Batch, BatchInput, Evaluation, EvaluationError, Leadership, PendingReply};
+use crate::shard::evaluation::{Batch, BatchInput, Evaluation, EvaluationError, PendingReply};
 use crate::shard::load::Load;
 use crate::shard::mailbox::{Executed, Inbox, Mailbox, Message, Settlement};
 use crate::shard::queue::{Queue, Task};
 use crate::shard::sleep::Sleep;
+use crate::shard::term::Leadership;
 use crate::shard::window::{Departure, Window};
 use crate::state_view::StateView;
 
@@ -107,6 +108,7 @@ impl Executor {
                     }
                     Message::Prepared { id, prepared } => waiting.prepared(id, prepared),
                     Message::Resume { id } => waiting.resume(id),
+                    Message::Unblock { barrier } => waiting.unblock(barrier),
                     Message::Stop => {
                         let failure = Failure::new(Reason::ShuttingDown, "the node is stopping");
                         return self.reject_all(&mut waiting, &failure);
@@ -197,6 +199,7 @@ impl Executor {
         mut leading: Leadership,
         mut waiting: Queue,
     ) -> Result<(Option<Leadership>, Queue), EvaluationError> {
+        waiting.wake_due();
         while !leading.broken
             && let Some(first) = waiting.front().map(|first| first.command.clone())
         {
@@ -227,6 +230,7 @@ impl Executor {
             self.window.note_proposed(batch.replies.len());
             self.propose(&mut leading, batch).await;
         }
+        self.proposes_at = self.proposes_at.into_iter().chain(waiting.parking.due_at()).min();
         while let Some((id, task)) = waiting.next_task() {
             let mailbox = self.mailbox.clone();
             match task {

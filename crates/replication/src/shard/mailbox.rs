@@ -9,7 +9,10 @@ use cirrus_proto::{Failure, Reason};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use crate::shard::Submitted;
 use crate::shard::evaluator::Prepared;
+use crate::shard::transactions::parking::Reservation;
+use crate::shard::transactions::run::Run;
 
 /// The outcome of a command. It is sent once a quorum has fsynced the effects and this replica has applied them.
 pub type CommandResult = Result<Executed, Failure>;
@@ -38,9 +41,38 @@ pub(crate) struct Envelope {
     /// How often the command has yielded, and the result of its last preparation.
     pub(crate) yields: u8,
     pub(crate) prepared: Option<Prepared>,
+    /// Set if this is a later run of a transaction across shards.
+    pub(crate) run: Option<Arc<Run>>,
+    /// Set once the command has met a lock.
+    pub(crate) reservation: Option<Box<Reservation>>,
 }
 
 impl Envelope {
+    /// Wraps a command, and returns the end at which its reply arrives.
+    #[inline]
+    pub(crate) fn new(
+        shard_id: u32,
+        command: Arc<Command>,
+        deadline: Instant,
+        is_ordered: bool,
+    ) -> (Envelope, Submitted) {
+        let (reply_to, reply) = oneshot::channel();
+        let claimed = Arc::new(AtomicBool::new(false));
+        let envelope = Envelope {
+            command,
+            deadline,
+            reply_to,
+            span: tracing::Span::current(),
+            claimed: claimed.clone(),
+            is_ordered,
+            yields: 0,
+            prepared: None,
+            run: None,
+            reservation: None,
+        };
+        (envelope, Submitted { shard_id, reply, claimed, deadline })
+    }
+
     /// Claims the command for the executor. Returns false if its client has given up.
     pub(crate) fn claim(&self) -> bool {
         !self.claimed.swap(true, Ordering::AcqRel)
@@ -83,7 +115,11 @@ pub(crate) enum Message {
     Resume {
         id: u64,
     },
-    /// The window lets the next proposal leave.
+    /// A command that was handed over has its answer, so the later ones of its pipeline may run.
+    Unblock {
+        barrier: u64,
+    },
+    /// The window lets the next proposal leave, or a parked command is due.
     Due,
     Stop,
 }
@@ -127,6 +163,17 @@ impl Mailbox {
             .with("actual", before)
             .retry_after(Duration::from_millis(20)));
         }
+        self.send_counted(envelope)
+    }
+
+    /// Queues a step of a transaction that holds locks. The waiting commands may be waiting for just that, so it must not be refused.
+    pub(crate) fn submit_beyond_bound(&self, envelope: Envelope) -> Result<(), Failure> {
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        self.send_counted(envelope)
+    }
+
+    #[inline]
+    fn send_counted(&self, envelope: Envelope) -> Result<(), Failure> {
         self.sender.send(Message::Command(Box::new(envelope))).map_err(|_| {
             self.waiting.fetch_sub(1, Ordering::Relaxed);
             Failure::new(Reason::ShuttingDown, "the shard's executor has stopped")
@@ -201,17 +248,7 @@ mod tests {
     use super::*;
 
     fn envelope() -> Envelope {
-        let (reply_to, _) = oneshot::channel();
-        Envelope {
-            command: Arc::default(),
-            deadline: Instant::now(),
-            reply_to,
-            span: tracing::Span::none(),
-            claimed: Arc::default(),
-            is_ordered: false,
-            yields: 0,
-            prepared: None,
-        }
+        Envelope::new(1, Arc::default(), Instant::now(), false).0
     }
 
     #[test]

@@ -25,6 +25,8 @@ mod sealing;
 pub(crate) mod sleep;
 mod space;
 mod submitted;
+mod term;
+pub(crate) mod transactions;
 pub(crate) mod window;
 
 use std::path::PathBuf;
@@ -32,13 +34,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cirrus_machine::threads;
-use cirrus_proto::internal::v1::{Command, Leadership, OwnSlots};
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, ForgetCommit, Leadership, OwnSlots, Release};
 use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{NodeLog, ShardLog, ShardState, create_directory};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
 use crate::health::clock::ShardClock;
@@ -62,6 +65,9 @@ use crate::shard::load::Load;
 use crate::shard::mailbox::{CommandResult, Envelope, Mailbox};
 use crate::shard::read_index::{LedShard, ReadIndex};
 use crate::shard::sleep::Sleep;
+use crate::shard::transactions::conflicts::Conflicts;
+use crate::shard::transactions::run::OpenIds;
+use crate::shard::transactions::{ContentionMeter, Handover};
 use crate::shard::window::Window;
 use crate::snapshot::followers::Followers;
 use crate::state_view::StateView;
@@ -100,6 +106,8 @@ pub struct Shard {
     /// Whether the replica starts no more elections, because its node is about to stop.
     resigned: AtomicBool,
     divergence: Divergence,
+    open: OpenIds,
+    contention: Arc<ContentionMeter>,
 }
 
 /// Resources and limits that all replicas of a node share.
@@ -112,6 +120,8 @@ pub(crate) struct ShardContext {
     pub(crate) completions: Completions,
     /// Limits the number of snapshots that are being sent to followers.
     pub(crate) transfers: Arc<Semaphore>,
+    /// Takes the commands that need other shards to the coordinator. Each still counts towards its mailbox's bound.
+    pub(crate) handovers: mpsc::UnboundedSender<Handover>,
 }
 
 impl Shard {
@@ -156,6 +166,8 @@ impl Shard {
         let clock = ShardClock::new(context.links.peers().clock().clone());
         let sleep = Sleep::new(group.clone(), context.timing.clone());
         let load = Arc::new(Load::default());
+        let conflicts = Conflicts::new(shard_id, &mailbox, inbox.depth(), context.handovers.clone());
+        let (open, contention) = (conflicts.open.clone(), conflicts.contention.clone());
         let executor = Executor {
             splits: splits.clone(),
             load: load.clone(),
@@ -170,7 +182,7 @@ impl Shard {
                 state.clone(),
                 clock.clone(),
                 context.limits.clone(),
-                inbox.depth(),
+                conflicts,
             ),
             mailbox: mailbox.clone(),
             inbox,
@@ -219,6 +231,8 @@ impl Shard {
             lifecycle,
             resigned: AtomicBool::new(false),
             divergence: Divergence::default(),
+            open,
+            contention,
         }))
     }
 
@@ -346,25 +360,21 @@ impl Shard {
         if !self.leads() {
             return Err(self.elsewhere());
         }
-        let span = tracing::Span::current();
         self.check_space(&command)?;
-        let (reply_to, reply) = oneshot::channel();
-        let claimed = Arc::new(AtomicBool::new(false));
-        let envelope = Envelope {
-            command,
-            deadline,
-            reply_to,
-            span,
-            claimed: claimed.clone(),
-            is_ordered,
-            yields: 0,
-            prepared: None,
+        let (envelope, submitted) = Envelope::new(self.id, command, deadline, is_ordered);
+        let queued = match envelope.command.kind {
+            Some(Kind::Release(Release { clock_ms, .. }) | Kind::ForgetCommit(ForgetCommit { clock_ms, .. })) => {
+                // A batch has one time, so the clock must move before the command can become part of one.
+                self.clock.catch_up(clock_ms);
+                self.mailbox.submit_beyond_bound(envelope)
+            }
+            Some(Kind::Resolve(_)) => self.mailbox.submit_beyond_bound(envelope),
+            _ => self.mailbox.submit(envelope),
         };
-        self.mailbox.submit(envelope).map_err(|failure| match failure.reason {
+        queued.map(|()| submitted).map_err(|failure| match failure.reason {
             Reason::ShuttingDown if self.lifecycle.will_be_back() => self.elsewhere(),
             _ => failure,
-        })?;
-        Ok(Submitted { shard_id: self.id, reply, claimed, deadline })
+        })
     }
 
     /// Runs a command on this replica, which must lead, and waits until its effects are applied.

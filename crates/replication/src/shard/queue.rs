@@ -12,9 +12,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use cirrus_proto::internal::v1::{Caller, Command};
+use tokio::time::Instant;
 
 use crate::shard::evaluator::{Preparation, Prepared};
 use crate::shard::mailbox::Envelope;
+use crate::shard::transactions::parking::Parking;
 
 /// Maximum number of a shard's preparations that run at once. Each user has at most one.
 const PREPARATIONS_MAX: usize = 4;
@@ -30,6 +32,8 @@ pub(crate) struct Queue {
     last_id: u64,
     /// Number of running preparations, including those whose commands have been rejected.
     preparing: usize,
+    /// The commands that wait for locks.
+    pub(crate) parking: Parking,
 }
 
 /// A command that lets others pass.
@@ -65,6 +69,31 @@ impl Queue {
         self.ready.push_front(envelope);
     }
 
+    fn put_all_back(&mut self, envelopes: Vec<Envelope>) {
+        envelopes.into_iter().rev().for_each(|envelope| self.put_back(envelope));
+    }
+
+    /// Returns the commands that have waited for a transaction's locks to the front.
+    pub(crate) fn wake_released(&mut self, transaction_id: u64) {
+        let woken = self.parking.take_released(transaction_id);
+        self.put_all_back(woken);
+    }
+
+    /// Returns the parked commands that are due to the front.
+    #[inline]
+    pub(crate) fn wake_due(&mut self) {
+        if let Some(now) = self.parking.due_at().and_then(|at| Some(Instant::now()).filter(|now| at <= *now)) {
+            let woken = self.parking.take_due(now);
+            self.put_all_back(woken);
+        }
+    }
+
+    /// Returns the commands behind a barrier to the front.
+    pub(crate) fn unblock(&mut self, barrier: u64) {
+        let behind = self.parking.unblock(barrier);
+        self.put_all_back(behind);
+    }
+
     pub(crate) fn front(&self) -> Option<&Envelope> {
         self.ready.front()
     }
@@ -77,7 +106,7 @@ impl Queue {
     /// Takes the next command that need not stay behind a slow one.
     pub(crate) fn pop(&mut self) -> Option<Envelope> {
         loop {
-            let envelope = self.ready.pop_front()?;
+            let Some(envelope) = self.parking.pass(self.ready.pop_front()?) else { continue };
             if self.slow.is_empty() || !self.must_hold(&envelope) {
                 return Some(envelope);
             }
@@ -162,7 +191,7 @@ impl Queue {
     pub(crate) fn take_all(&mut self) -> Vec<Envelope> {
         (self.users, self.callers) = Default::default();
         let slow = self.slow.drain(..).filter_map(|slow| slow.envelope);
-        slow.chain(self.held.drain(..)).chain(self.ready.drain(..)).collect()
+        slow.chain(self.parking.take_all()).chain(self.held.drain(..)).chain(self.ready.drain(..)).collect()
     }
 }
 
@@ -171,8 +200,6 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use cirrus_proto::internal::v1::command::Kind;
     use cirrus_proto::v1::PutRequest;
-    use tokio::sync::oneshot;
-    use tokio::time::Instant;
 
     use super::*;
 
@@ -180,18 +207,10 @@ mod tests {
     fn queue(keys: &[&'static str]) -> (Queue, Vec<impl Sized>) {
         let (mut queue, mut clients) = (Queue::default(), Vec::new());
         for key in keys {
-            let (reply_to, client) = oneshot::channel();
+            let command = Arc::new(Command::own(Kind::Put(PutRequest { key: (*key).into(), ..Default::default() })));
+            let (envelope, client) = Envelope::new(1, command, Instant::now(), key.ends_with('!'));
             clients.push(client);
-            queue.push(Envelope {
-                command: Arc::new(Command::own(Kind::Put(PutRequest { key: (*key).into(), ..Default::default() }))),
-                deadline: Instant::now(),
-                reply_to,
-                span: tracing::Span::none(),
-                claimed: Arc::default(),
-                is_ordered: key.ends_with('!'),
-                yields: 0,
-                prepared: None,
-            });
+            queue.push(envelope);
         }
         (queue, clients)
     }

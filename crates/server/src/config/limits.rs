@@ -16,6 +16,10 @@ pub struct LimitsSection {
     pub write_set_bytes: usize,
     /// Maximum number of operations in one batch or transaction.
     pub operations: usize,
+    /// Maximum number of shards that one request uses.
+    pub transaction_shards: usize,
+    /// Maximum size of what one request reads from other shards than that of its first key, in bytes.
+    pub transaction_read_bytes: usize,
     /// Maximum length of a library's source, in bytes.
     pub library_bytes: usize,
     /// Maximum CPU time of one procedure call, in milliseconds.
@@ -76,6 +80,8 @@ impl LimitsSection {
             value_bytes: self.value_bytes,
             write_set_bytes: self.write_set_bytes,
             operations: self.operations,
+            transaction_shards: self.transaction_shards,
+            transaction_read_bytes: self.transaction_read_bytes,
             library_bytes: self.library_bytes,
             call_cpu_ms: self.call_cpu_ms,
             call_memory_bytes: self.call_memory_bytes,
@@ -97,6 +103,8 @@ impl Default for LimitsSection {
             value_bytes: limits.value_bytes,
             write_set_bytes: limits.write_set_bytes,
             operations: limits.operations,
+            transaction_shards: limits.transaction_shards,
+            transaction_read_bytes: limits.transaction_read_bytes,
             library_bytes: limits.library_bytes,
             call_cpu_ms: limits.call_cpu_ms,
             call_memory_bytes: limits.call_memory_bytes,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_engine::{MemoryView, Moment, ShardHead};
-use cirrus_procedures::{Arguments, CallResult, Invocation, LibrarySource, Runtime, ShardScope};
+use cirrus_procedures::{AnyKey, Arguments, CallResult, Invocation, LibrarySource, Runtime};
 use cirrus_proto::internal::v1::{Table, reply};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
@@ -103,7 +103,7 @@ impl Shard {
                 dry_run: false,
                 patience: None,
             };
-            let scope = ShardScope::new(1, cirrus_proto::v1::SlotRange::ALL, &key);
+            let scope = AnyKey;
             runtime.call(invocation, transaction, &scope, Some(&mut CallDatabases::new(sql)))
         });
         match answered?.result {

@@ -1,0 +1,215 @@
+//! One attempt at a transaction: rounds of locks and runs, until a run misses nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_cluster::Router;
+use cirrus_engine::transactions::{RemoteData, Replay};
+use cirrus_engine::{Space, describe};
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Age, Command, Lock, LockReceipt, Locked, reply};
+use cirrus_proto::limits::Limits;
+use cirrus_proto::{Failure, Reason};
+use cirrus_replication::{CommandResult, Handover, OpenTransaction, RunOutcome, Shard};
+use futures::future::join_all;
+use tokio::time::Instant;
+
+use crate::completion::{Decision, Unfinished};
+use crate::progress::Progress;
+
+/// Maximum number of runs. A procedure needs one for each key that it only finds in another shard's value.
+const RUNS_MAX: usize = 100;
+/// A transaction that has waited this long for one round gives up its locks, so that a failed shard does not keep other shards' users
+/// locked.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
+/// The size at which the answers of one round are cut short, in bytes. Each shard gets its part of it, but at least the minimum.
+const ROUND_READ_BYTES: usize = 8 << 20;
+const SHARD_READ_BYTES_MIN: usize = 64 << 10;
+
+/// How an attempt has ended.
+pub(crate) enum Ending {
+    Answered(Box<CommandResult>),
+    /// It has lost against another transaction. If that was in another shard, the next attempt first waits for this lock there.
+    Conflict(Option<Box<(u32, Lock)>>),
+    /// A shard has not answered.
+    Unavailable(Failure),
+}
+
+pub(crate) struct Attempt<'a> {
+    router: &'a Router,
+    home: &'a Shard,
+    handover: &'a Handover,
+    limits: Limits,
+    age: Age,
+    transaction: OpenTransaction,
+    remote: Arc<RemoteData>,
+    shards: BTreeSet<u32>,
+    /// Where the transaction may have locks.
+    receipts: Vec<LockReceipt>,
+    decision: Decision,
+}
+
+impl<'a> Attempt<'a> {
+    pub(crate) fn open(
+        router: &'a Router,
+        home: &'a Shard,
+        handover: &'a Handover,
+        age: Age,
+        limits: Limits,
+    ) -> Result<Self, Failure> {
+        Ok(Attempt {
+            router,
+            home,
+            handover,
+            limits,
+            age,
+            transaction: OpenTransaction::new(home, rand::random::<u64>().max(1), age)?,
+            remote: Arc::new(RemoteData::new(Replay { seed: rand::random(), now_ms: None })),
+            shards: [home.id()].into(),
+            receipts: Vec::new(),
+            decision: Decision::Aborted,
+        })
+    }
+
+    /// Begins with these locks, by shard.
+    pub(crate) async fn run(&mut self, mut locks: BTreeMap<u32, Lock>, progress: &mut Progress) -> Ending {
+        for number in 1..=RUNS_MAX {
+            if let Err(ending) = self.lock(locks, progress).await {
+                return ending;
+            }
+            let needs = match self
+                .transaction
+                .run(self.home, self.handover, self.remote.clone(), self.round_deadline())
+                .await
+            {
+                RunOutcome::Incomplete(needs) => needs,
+                RunOutcome::Conflict => return Ending::Conflict(None),
+                RunOutcome::Ended(result, commit) => {
+                    self.decision = match (&*result, commit) {
+                        (Ok(_), Some(commit)) => Decision::Committed(commit),
+                        (Err(_), Some(_)) | (Err(Failure { reason: Reason::OutcomeUnknown, .. }), None) => {
+                            Decision::Unknown
+                        }
+                        (_, None) => Decision::Aborted,
+                    };
+                    return Ending::Answered(result);
+                }
+            };
+            progress.step("run", || format!("run {number} with locks is discarded, since it needs more"));
+            if !self.receipts.is_empty() {
+                Arc::make_mut(&mut self.remote).replay.now_ms.get_or_insert(needs.now_ms);
+            }
+            locks = match self.router.shard_map() {
+                Ok(map) => needs.by_shard(&map),
+                Err(failure) => return Ending::Unavailable(failure),
+            };
+        }
+        let text = format!(
+            "the request still found new keys in other shards after {RUNS_MAX} runs, which is the limit; nothing was changed"
+        );
+        too_large(text, "runs", RUNS_MAX + 1, RUNS_MAX)
+    }
+
+    /// Ends the attempt, so that it cannot commit any more.
+    pub(crate) fn close(self) -> Unfinished {
+        Unfinished {
+            transaction_id: self.transaction.id(),
+            home_slot: self.handover.home_slot,
+            receipts: self.receipts,
+            decision: self.decision,
+            clock_ms: self.home.clock().now().now_ms,
+        }
+    }
+
+    fn round_deadline(&self) -> Instant {
+        self.handover.deadline().min(Instant::now() + ROUND_TIMEOUT)
+    }
+
+    /// Sends one round of Locks, and waits for all their answers, so that none arrives after its Release.
+    async fn lock(&mut self, mut locks: BTreeMap<u32, Lock>, progress: &mut Progress) -> Result<(), Ending> {
+        if locks.is_empty() {
+            return Ok(());
+        }
+        self.shards.extend(locks.keys());
+        let (actual, limit) = (self.shards.len(), self.limits.transaction_shards);
+        if actual > limit {
+            let text = format!("the request needs {actual} shards, above the limit of {limit}; nothing was changed");
+            return Err(too_large(text, "limits.transaction_shards", actual, limit));
+        }
+        let shared = Lock {
+            transaction_id: self.transaction.id(),
+            age: Some(self.age),
+            home_slot: self.handover.home_slot,
+            may_wait: self.receipts.is_empty() && locks.len() == 1,
+            needs_space: describe(self.handover.command()).properties().space == Space::Needed,
+            read_bytes_max: (ROUND_READ_BYTES / locks.len()).max(SHARD_READ_BYTES_MIN) as u64,
+            ..Lock::default()
+        };
+        for lock in locks.values_mut() {
+            let Lock { slots, users, ranges, reads, .. } = std::mem::take(lock);
+            *lock = Lock { slots, users, ranges, reads, ..shared.clone() };
+        }
+        let deadline = self.round_deadline();
+        let answers = join_all(locks.iter().map(|(shard_id, lock)| self.send(*shard_id, lock, deadline))).await;
+        progress.step("lock", || describe_round(&locks));
+        let (mut contested, mut failed) = (None, None::<Failure>);
+        for ((shard_id, lock), answer) in locks.into_iter().zip(answers) {
+            match answer {
+                Ok(locked) if locked.conflicts => contested = Some(Box::new((shard_id, lock))),
+                Ok(locked) => {
+                    self.home.clock().catch_up(locked.clock_ms);
+                    self.receipts.extend(locked.receipt);
+                    Arc::make_mut(&mut self.remote).add(lock.users, locked);
+                }
+                // The next run misses the same data again, and the shard map has the split by then.
+                Err(failure) if self.router.learn_split(&failure) => {}
+                Err(failure) => {
+                    if failure.reason == Reason::OutcomeUnknown {
+                        self.receipts.push(LockReceipt { slots: lock.slots, token: 0, buckets: u64::MAX });
+                    }
+                    failed = Some(failed.filter(|first| !is_temporary(first)).unwrap_or(failure));
+                }
+            }
+        }
+        let (actual, limit) = (self.remote.bytes(), self.limits.transaction_read_bytes);
+        match failed {
+            Some(failure) if is_temporary(&failure) => Err(Ending::Unavailable(failure)),
+            Some(failure) => Err(Ending::Answered(Box::new(Err(failure)))),
+            None if contested.is_some() => Err(Ending::Conflict(contested)),
+            None if actual > limit => {
+                let text = format!(
+                    "the request reads {actual} bytes from other shards, above the limit of {limit}; nothing was changed"
+                );
+                Err(too_large(text, "limits.transaction_read_bytes", actual, limit))
+            }
+            None => Ok(()),
+        }
+    }
+
+    async fn send(&self, shard_id: u32, lock: &Lock, deadline: Instant) -> Result<Locked, Failure> {
+        let routed = self.router.command(shard_id, Command::own(Kind::Lock(lock.clone())), deadline, true).await?;
+        match routed.value.reply.kind {
+            Some(reply::Kind::Locked(locked)) => Ok(locked),
+            _ => Err(Failure::internal(format!("shard {shard_id} answered a lock with something else"))),
+        }
+    }
+}
+
+/// Whether another shard's failure may soon pass by itself. Otherwise the client should know of it.
+fn is_temporary(failure: &Failure) -> bool {
+    use Reason::{DeadlineExceeded, NoLeader, NotLeader, NotReady, OutcomeUnknown, ShuttingDown};
+    matches!(failure.reason, NoLeader | NotLeader | NotReady | ShuttingDown | OutcomeUnknown | DeadlineExceeded)
+}
+
+fn too_large(text: String, name: &str, actual: usize, limit: usize) -> Ending {
+    let failure = Failure::new(Reason::TransactionTooLarge, text).with("field", name);
+    Ending::Answered(Box::new(Err(failure.with("actual", actual).with("limit", limit))))
+}
+
+fn describe_round(locks: &BTreeMap<u32, Lock>) -> String {
+    let parts = locks.iter().map(|(shard_id, Lock { users, ranges, reads, .. })| {
+        format!("shard {shard_id} (users: {}, ranges: {}, reads: {})", users.len(), ranges.len(), reads.len())
+    });
+    parts.collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,71 @@
+//! Lets the transactions of one home user take turns. They would conflict anyway, and each conflict costs rounds through the log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
+
+type Turns = Arc<tokio::sync::Mutex<()>>;
+
+/// The users with a running transaction.
+#[derive(Default)]
+pub(crate) struct HomeQueue(Mutex<BTreeMap<Vec<u8>, Turns>>);
+
+/// A place in a user's queue.
+pub(crate) struct Ticket<'q> {
+    queue: &'q HomeQueue,
+    user: Vec<u8>,
+    turns: Turns,
+    turn: Option<OwnedMutexGuard<()>>,
+}
+
+impl HomeQueue {
+    /// Joins a user's queue. The ticket has its turn at once if nobody else is there.
+    pub(crate) fn join(&self, user: &[u8]) -> Ticket<'_> {
+        let turns = self.0.lock().entry(user.to_vec()).or_default().clone();
+        Ticket { queue: self, user: user.to_vec(), turn: turns.clone().try_lock_owned().ok(), turns }
+    }
+}
+
+impl Ticket<'_> {
+    pub(crate) fn has_turn(&self) -> bool {
+        self.turn.is_some()
+    }
+
+    /// Waits until the earlier tickets are dropped.
+    pub(crate) async fn wait(&mut self) {
+        if self.turn.is_none() {
+            self.turn = Some(self.turns.clone().lock_owned().await);
+        }
+    }
+}
+
+impl Drop for Ticket<'_> {
+    fn drop(&mut self) {
+        let mut users = self.queue.0.lock();
+        // Take the ticket's references while the map is locked, so that the last ticket sees that it is the last.
+        drop((self.turn.take(), std::mem::take(&mut self.turns)));
+        if users.get(&self.user).is_some_and(|turns| Arc::strong_count(turns) == 1) {
+            users.remove(&self.user);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn one_users_transactions_take_turns_and_leave_nothing_behind() {
+        let queue = HomeQueue::default();
+        let (first, mut second, other) = (queue.join(b"ada"), queue.join(b"ada"), queue.join(b"bob"));
+        assert!(first.has_turn() && other.has_turn() && second.wait().now_or_never().is_none());
+        drop(first);
+        assert!(second.wait().now_or_never().is_some());
+        drop((second, other));
+        assert!(queue.0.lock().is_empty());
+    }
+}

@@ -1,0 +1,78 @@
+//! Counts what a transaction does on its way, for the metrics and for a call's trace.
+
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, reply};
+use cirrus_proto::v1::CallStep;
+use cirrus_replication::{CommandResult, Executed};
+use tokio::time::Instant;
+
+/// A trace has at most this many of a transaction's steps.
+const STEPS_MAX: usize = 256;
+
+pub(crate) fn describe_metrics() {
+    use metrics::{describe_counter, describe_gauge, describe_histogram};
+    describe_counter!("cirrus_transactions_total", "Requests that needed several shards, by outcome");
+    describe_counter!("cirrus_transaction_restarts_total", "Transactions that released their locks and began again");
+    describe_counter!(
+        "cirrus_transactions_resolved_total",
+        "Transactions that were finished without their coordinator"
+    );
+    describe_histogram!("cirrus_transaction_seconds", "From a request's first run until its answer, across shards");
+    describe_gauge!("cirrus_locks", "Transactions that hold locks in a shard");
+    describe_gauge!("cirrus_oldest_lock_seconds", "The age of a shard's oldest lock");
+}
+
+/// One request's way through its attempts.
+pub(crate) struct Progress {
+    began: Instant,
+    /// When the step that is under way began.
+    step_began: Instant,
+    /// `None` unless the request is a call that asks for a trace.
+    steps: Option<Vec<CallStep>>,
+}
+
+impl Progress {
+    pub(crate) fn begin(command: &Command) -> Progress {
+        let call = match &command.kind {
+            Some(Kind::Call(request)) => Some(request),
+            Some(Kind::ReadCall(read)) => read.request.as_ref(),
+            _ => None,
+        };
+        let (began, is_traced) = (Instant::now(), call.is_some_and(|request| request.trace || request.dry_run));
+        Progress { began, step_began: began, steps: is_traced.then(Vec::new) }
+    }
+
+    /// Notes a step that has just ended.
+    pub(crate) fn step(&mut self, operation: &str, text: impl FnOnce() -> String) {
+        let Some(steps) = self.steps.as_mut().filter(|steps| steps.len() < STEPS_MAX) else { return };
+        let began = std::mem::replace(&mut self.step_began, Instant::now());
+        steps.push(CallStep {
+            operation: operation.to_owned(),
+            at_us: (began - self.began).as_micros() as u64,
+            took_us: (self.step_began - began).as_micros() as u64,
+            text: text(),
+            ..CallStep::default()
+        });
+    }
+
+    /// Notes that the transaction begins again.
+    pub(crate) fn restart(&mut self, cause: &'static str, failure: Option<&Failure>) {
+        metrics::counter!("cirrus_transaction_restarts_total", "cause" => cause).increment(1);
+        self.step("restart", || failure.map_or_else(|| cause.to_owned(), ToString::to_string));
+    }
+
+    /// Counts the request, and puts the steps before those of the procedure's last run.
+    pub(crate) fn end(self, result: &mut CommandResult) {
+        let outcome = if result.is_ok() { "answered" } else { "failed" };
+        metrics::counter!("cirrus_transactions_total", "outcome" => outcome).increment(1);
+        metrics::histogram!("cirrus_transaction_seconds").record(self.began.elapsed());
+        if let (Some(steps), Ok(Executed { reply, .. })) = (self.steps, result)
+            && let Some(reply::Kind::Call(response)) = &mut reply.kind
+        {
+            let last_run_us = (self.step_began - self.began).as_micros() as u64;
+            response.steps.iter_mut().for_each(|step| step.at_us += last_run_us);
+            response.steps.splice(..0, steps);
+        }
+    }
+}
