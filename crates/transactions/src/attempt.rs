@@ -20,6 +20,8 @@ use crate::progress::Progress;
 
 /// Maximum number of runs. A procedure needs one for each key that it only finds in another shard's value.
 const RUNS_MAX: usize = 100;
+/// A command may need a few records of other shards to note that its procedure has failed.
+const RUNS_AFTER_REFUSAL: usize = 10;
 /// A transaction that has waited this long for one round gives up its locks, so that a failed shard does not keep other shards' users
 /// locked.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
@@ -74,7 +76,17 @@ impl<'a> Attempt<'a> {
 
     /// Begins with these locks, by shard.
     pub(crate) async fn run(&mut self, mut locks: BTreeMap<u32, Lock>, progress: &mut Progress) -> Ending {
-        for number in 1..=RUNS_MAX {
+        for number in 1.. {
+            if number > RUNS_MAX {
+                let text = format!(
+                    "the request still found new keys in other shards after {RUNS_MAX} runs, which is the limit"
+                );
+                match self.refuse(text, "runs", number, RUNS_MAX) {
+                    Ok(()) if number <= RUNS_MAX + RUNS_AFTER_REFUSAL => {}
+                    Ok(()) => break,
+                    Err(ending) => return ending,
+                }
+            }
             if let Err(ending) = self.lock(locks, progress).await {
                 return ending;
             }
@@ -105,10 +117,21 @@ impl<'a> Attempt<'a> {
                 Err(failure) => return Ending::Unavailable(failure),
             };
         }
-        let text = format!(
-            "the request still found new keys in other shards after {RUNS_MAX} runs, which is the limit; nothing was changed"
-        );
-        too_large(text, "runs", RUNS_MAX + 1, RUNS_MAX)
+        Ending::Answered(Box::new(Err(Failure::internal(
+            "the command still needs other shards, although its procedure no longer runs",
+        ))))
+    }
+
+    /// Ends a client's request that has exceeded a limit. The cluster's own commands, such as a schedule's, would only be sent again. They
+    /// go on instead, and their procedure fails.
+    fn refuse(&mut self, text: String, field: &str, actual: usize, limit: usize) -> Result<(), Ending> {
+        let failure = Failure::new(Reason::TransactionTooLarge, format!("{text}; nothing was changed"));
+        let failure = failure.with("field", field).with("actual", actual).with("limit", limit);
+        if self.handover.command().caller.is_some() {
+            return Err(Ending::Answered(Box::new(Err(failure))));
+        }
+        Arc::make_mut(&mut self.remote).refusal.get_or_insert(failure);
+        Ok(())
     }
 
     /// Ends the attempt, so that it cannot commit any more.
@@ -133,9 +156,9 @@ impl<'a> Attempt<'a> {
         }
         self.shards.extend(locks.keys());
         let (actual, limit) = (self.shards.len(), self.limits.transaction_shards);
-        if actual > limit {
-            let text = format!("the request needs {actual} shards, above the limit of {limit}; nothing was changed");
-            return Err(too_large(text, "limits.transaction_shards", actual, limit));
+        if actual > limit && self.remote.refusal.is_none() {
+            let text = format!("the request needs {actual} shards, above the limit of {limit}");
+            return self.refuse(text, "limits.transaction_shards", actual, limit);
         }
         let shared = Lock {
             transaction_id: self.transaction.id(),
@@ -178,10 +201,8 @@ impl<'a> Attempt<'a> {
             Some(failure) => Err(Ending::Answered(Box::new(Err(failure)))),
             None if contested.is_some() => Err(Ending::Conflict(contested)),
             None if actual > limit => {
-                let text = format!(
-                    "the request reads {actual} bytes from other shards, above the limit of {limit}; nothing was changed"
-                );
-                Err(too_large(text, "limits.transaction_read_bytes", actual, limit))
+                let text = format!("the request reads {actual} bytes from other shards, above the limit of {limit}");
+                self.refuse(text, "limits.transaction_read_bytes", actual, limit)
             }
             None => Ok(()),
         }
@@ -200,11 +221,6 @@ impl<'a> Attempt<'a> {
 fn is_temporary(failure: &Failure) -> bool {
     use Reason::{DeadlineExceeded, NoLeader, NotLeader, NotReady, OutcomeUnknown, ShuttingDown};
     matches!(failure.reason, NoLeader | NotLeader | NotReady | ShuttingDown | OutcomeUnknown | DeadlineExceeded)
-}
-
-fn too_large(text: String, name: &str, actual: usize, limit: usize) -> Ending {
-    let failure = Failure::new(Reason::TransactionTooLarge, text).with("field", name);
-    Ending::Answered(Box::new(Err(failure.with("actual", actual).with("limit", limit))))
 }
 
 fn describe_round(locks: &BTreeMap<u32, Lock>) -> String {

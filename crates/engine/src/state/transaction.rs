@@ -115,6 +115,12 @@ impl<'v> Transaction<'v> {
         self.isolation?.replay()
     }
 
+    /// Returns the failure with which a procedure must end instead of running, since its transaction has exceeded a limit.
+    #[inline]
+    pub fn refusal(&self) -> Option<&'v Failure> {
+        self.isolation?.refusal()
+    }
+
     /// Returns how many bytes the owner of an entry has stored, if that is in another shard.
     pub fn remote_stored_bytes(&self, table: Table, key: &[u8], owner: &[u8]) -> Option<u64> {
         self.isolation?.remote_stored_bytes(table, key, owner)

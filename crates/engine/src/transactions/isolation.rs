@@ -6,6 +6,7 @@ use std::collections::btree_map::Entry;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Age, Effect, RemoteRead, StoredLock, Table};
 use cirrus_proto::merge::scan_merged;
 use cirrus_proto::routing::routing_key;
@@ -146,6 +147,10 @@ impl<'v> Isolation<'v> {
         effects.extract_if(.., |effect| self.is_remote(effect.table(), &effect.key)).collect()
     }
 
+    pub(crate) fn refusal(&self) -> Option<&'v Failure> {
+        self.remote?.refusal.as_ref()
+    }
+
     pub(crate) fn replay(&self) -> Option<Replay> {
         self.remote.map(|remote| remote.replay)
     }
@@ -221,7 +226,8 @@ impl<'v> Isolation<'v> {
         let Some(user) = lock_name(table, key) else { return Ok(()) };
         if self.is_remote_user(&user) {
             if !self.has_locked(&user) {
-                self.miss(&user, Some((table, key)));
+                // The next run may read the key. A database that read as absent writes pages that it would never read.
+                self.miss(&user, Some((table, key)).filter(|_| table == Table::Data));
             }
         } else if self.buckets != 0 {
             self.check_user(&user)?;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{LockReceipt, Locked, LockedUser, RemoteRead, Table};
 use cirrus_proto::v1::SlotRange;
 use prost::Message as _;
@@ -25,6 +26,8 @@ pub struct Replay {
 pub struct RemoteData {
     /// What each run gets.
     pub replay: Replay,
+    /// Set once the transaction has exceeded a limit. Its procedure then fails with this, so that the command can record the failure.
+    pub refusal: Option<Failure>,
     receipts: Vec<LockReceipt>,
     locked: BTreeSet<Bytes>,
     users: BTreeMap<Bytes, LockedUser>,

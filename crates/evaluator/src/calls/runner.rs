@@ -238,6 +238,9 @@ impl CallRunner {
         thread: ThreadKind,
         sql: &mut SqlCommands,
     ) -> Result<CallOutcome, Stopped> {
+        if let Some(refusal) = transaction.refusal() {
+            return Err(refusal.clone().into());
+        }
         let runnable = &chosen.found.runnable;
         if thread == ThreadKind::Shared && !self.runtime.has_loaded(runnable.required.iter().chain([&runnable.source]))
         {

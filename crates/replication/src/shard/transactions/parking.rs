@@ -131,3 +131,58 @@ impl Parking {
         envelopes
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use cirrus_proto::internal::v1::Command;
+    use cirrus_proto::internal::v1::command::Kind;
+    use cirrus_proto::v1::PutRequest;
+
+    use super::*;
+    use crate::shard::Submitted;
+
+    fn age(began_at_ms: u64) -> Age {
+        Age { began_at_ms, tie_breaker: 0 }
+    }
+
+    /// Returns a put that has waited for its key. A key that ends with `!` comes from the pipeline.
+    fn put(key: &'static str, began_at_ms: u64) -> (Envelope, Submitted) {
+        let command = Arc::new(Command::own(Kind::Put(PutRequest { key: key.into(), ..Default::default() })));
+        let (mut envelope, client) = Envelope::new(1, command, Instant::now(), key.ends_with('!'));
+        let (age, footprint) = (age(began_at_ms), Footprint::of_key(key.as_bytes()));
+        envelope.reservation = Some(Box::new(Reservation { age, footprint, since: Instant::now() }));
+        (envelope, client)
+    }
+
+    fn keys(envelopes: Vec<Envelope>) -> Vec<String> {
+        let key =
+            |envelope: Envelope| cirrus_engine::describe(&envelope.command).scope().user().escape_ascii().to_string();
+        envelopes.into_iter().map(key).collect()
+    }
+
+    #[test]
+    fn a_release_wakes_the_oldest_first_and_pipelines_keep_their_order() {
+        let (mut parking, later) = (Parking::default(), Instant::now() + Duration::from_secs(60));
+        parking.park(put("young!", 2).0, vec![7], later);
+        parking.park(put("old", 1).0, vec![7], later);
+        parking.park(put("both", 0).0, vec![7, 8], later);
+        assert!(parking.pass(put("next!", 3).0).is_none() && parking.pass(put("other", 3).0).is_some());
+        assert_eq!(keys(parking.take_released(7)), ["old", "young!", "next!"]);
+        assert!(parking.pass(put("last!", 4).0).is_some());
+        assert_eq!((keys(parking.take_due(later)), parking.due_at()), (vec!["both".to_owned()], None));
+    }
+
+    #[test]
+    fn a_parked_command_keeps_younger_transactions_from_its_users_until_it_gives_up() {
+        let (mut parking, (envelope, client)) = (Parking::default(), put("ada", 5));
+        parking.park(envelope, vec![7], Instant::now());
+        let [ada, bob] = [b"ada", b"bob"].map(|user| Footprint::of_key(user));
+        assert!(parking.is_reserved(age(6), &ada) && parking.is_reserved(age(6), &Footprint::everything()));
+        assert!(!parking.is_reserved(age(4), &ada) && !parking.is_reserved(age(6), &bob));
+        drop(client);
+        assert!(!parking.is_reserved(age(6), &ada));
+    }
+}
