@@ -1,9 +1,11 @@
 //! `KeyValue.Pipeline`: many concurrent requests over one stream.
 //!
 //! [`lane`] decides when a request may be sent without overtaking another one to the same shard, [`stream`] runs requests and collects
-//! their answers, and [`relay`] sends them to the shard's leader if that is another node.
+//! their answers, and [`relay`] sends them to the shard's leader if that is another node. [`barriers`] keeps a request with keys of
+//! several shards in order in all of them.
 
 mod answered;
+mod barriers;
 mod lane;
 mod relay;
 mod stream;

@@ -7,6 +7,7 @@
 //! While answers wait to be sent, or too many requests are running, no request is read. As a result, flow control slows down a client that
 //! does not read its answers.
 
+mod across_shards;
 mod relayed;
 mod splits;
 
@@ -18,7 +19,7 @@ use std::time::Duration;
 
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::pipeline_response::Response;
-use cirrus_proto::v1::{PipelineRequest, PipelineResponse};
+use cirrus_proto::v1::{PipelineRequest, PipelineResponse, SlotRange};
 use cirrus_proto::{Failure, Reason, ShardMap};
 use cirrus_replication::Recipient;
 use futures::future::BoxFuture;
@@ -27,6 +28,7 @@ use futures::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
+use super::barriers::Barriers;
 use super::lane::{Access, Lane, Runner, Step};
 use super::relay::Relay;
 use super::translate::{METRICS, Operation, response_of_failure};
@@ -73,7 +75,8 @@ pub(super) struct Pending {
     /// The id that the client has chosen.
     id: u64,
     pub(super) shard_id: u32,
-    last_slot: u32,
+    /// From the lowest slot that the request names to the highest.
+    span: SlotRange,
     kind: usize,
     size: usize,
     started: Instant,
@@ -127,6 +130,8 @@ pub(super) struct OpenPipeline<I, S, R, F> {
     running: FuturesUnordered<F>,
     /// The lanes by shard id. A list is sufficient, since the ids are small and dense.
     lanes: Vec<Lane<(Pending, Operation)>>,
+    /// The requests with keys of several shards, and those that wait behind them before they enter their lanes.
+    barriers: Barriers<(Pending, Operation)>,
     /// The map by which the requests in the lanes were routed.
     map: Option<Arc<ShardMap>>,
     /// Requests that wait until the lanes of the shards that were split are empty.
@@ -175,6 +180,7 @@ where
             closed: None,
             running: FuturesUnordered::new(),
             lanes: Vec::new(),
+            barriers: Barriers::default(),
             relays: HashMap::new(),
             paused: Vec::new(),
             pause: None,
@@ -233,11 +239,11 @@ where
             }
         };
         let access = operation.access();
-        let (last_slot, kind, size) = (operation.last_slot(), operation.kind(), operation.size());
-        let pending = Pending { number, id: request.id, shard_id, last_slot, kind, size, started: now, access };
+        let (span, kind, size) = (operation.slot_span(), operation.kind(), operation.size());
+        let pending = Pending { number, id: request.id, shard_id, span, kind, size, started: now, access };
         self.in_flight += 1;
         self.in_flight_bytes += size;
-        self.dispatch(pending, operation);
+        self.admit(pending, operation);
     }
 
     fn lane(&mut self, shard_id: u32) -> &mut Lane<(Pending, Operation)> {
@@ -332,8 +338,8 @@ where
         match runner {
             // Such a request overtakes no other.
             _ if is_refusal(&response) || has_reason(&response, &never_ran) => lane.withdraw(runner),
-            Some(runner) => lane.answered(runner, pending.number, pending.last_slot),
-            None => lane.relay_answered(pending.number, pending.last_slot),
+            Some(runner) => lane.answered(runner, pending.number, pending.span.last),
+            None => lane.relay_answered(pending.number, pending.span.last),
         }
         self.answer(pending, response);
     }
@@ -383,6 +389,7 @@ where
             _ => 0,
         };
         METRICS[pending.kind].record(code, pending.started.elapsed());
+        self.barriers.lift(pending.number);
         self.in_flight -= 1;
         self.in_flight_bytes -= pending.size;
         self.ready_bytes += value_bytes(&response);
@@ -417,6 +424,9 @@ where
             // Send the answers before reading more requests.
             if this.ready.is_empty() {
                 progress |= this.read(context);
+            }
+            if progress {
+                this.pass_barriers();
             }
             if progress || !this.ready.is_empty() {
                 continue;

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod across_shards;
 mod splits;
 
 use std::collections::HashMap;
@@ -137,7 +138,11 @@ fn key_of(operation: &Operation) -> String {
     match operation.clone().into_request() {
         Some(Request::Get(get)) => text(&get.key),
         Some(Request::Put(put)) => text(&put.key),
-        other => unreachable!("tests send gets and puts, not {other:?}"),
+        Some(Request::Batch(batch)) => match &batch.operations[0].operation {
+            Some(cirrus_proto::v1::write_operation::Operation::Put(put)) => text(&put.key),
+            other => unreachable!("the tests' batches have puts, not {other:?}"),
+        },
+        other => unreachable!("tests send gets, puts and batches, not {other:?}"),
     }
 }
 

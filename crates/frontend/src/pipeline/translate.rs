@@ -7,7 +7,7 @@ use cirrus_proto::internal::v1::{Caller, Command, command, reply};
 use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{
-    GetRequest, ReadConsistency, TransactOperation, TransactRequest, TransactResponse, transact_operation,
+    GetRequest, ReadConsistency, SlotRange, TransactOperation, TransactRequest, TransactResponse, transact_operation,
     transact_result,
 };
 use cirrus_proto::{Failure, routing};
@@ -61,11 +61,21 @@ impl Operation {
         }
     }
 
-    /// Returns the highest slot that the operation uses.
-    pub(super) fn last_slot(&self) -> u32 {
+    /// Returns the range from the lowest slot that the operation names to the highest.
+    pub(super) fn slot_span(&self) -> SlotRange {
         match self {
-            Operation::Get(get) => routing::slot(&get.key).into(),
-            Operation::Command(command) => slots_of_command(command).map(|slots| slots.last).max().unwrap_or(0),
+            Operation::Get(get) => SlotRange::of_key(&get.key),
+            Operation::Command(command) => slots_of_command(command)
+                .reduce(|span, slots| SlotRange { first: span.first.min(slots.first), last: span.last.max(slots.last) })
+                .unwrap_or_default(),
+        }
+    }
+
+    /// Returns the slot of each key and database that the operation names.
+    pub(super) fn slots(&self) -> Vec<u32> {
+        match self {
+            Operation::Get(get) => vec![routing::slot(&get.key).into()],
+            Operation::Command(command) => slots_of_command(command).map(|slots| slots.first).collect(),
         }
     }
 

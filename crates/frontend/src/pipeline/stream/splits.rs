@@ -39,12 +39,12 @@ where
         }
     }
 
-    fn has_newer_map(&self) -> bool {
+    pub(super) fn has_newer_map(&self) -> bool {
         self.shards.shard_count() != self.map.as_ref().map_or(0, |map| map.shard_count())
     }
 
     /// Whether a shard has been split, or is new, in a newer map.
-    fn differs_in(&self, newer: Option<&ShardMap>, shard_id: u32) -> bool {
+    pub(super) fn differs_in(&self, newer: Option<&ShardMap>, shard_id: u32) -> bool {
         newer.and_then(|map| map.slots_of(shard_id)) != self.map.as_ref().and_then(|map| map.slots_of(shard_id))
     }
 
@@ -86,9 +86,9 @@ where
         self.awaited_map.is_some_and(|(count, until)| self.shards.shard_count() < count && Instant::now() < until)
     }
 
-    /// Whether a held request, which belongs to `shard_id` now, has been overtaken in its old lane.
-    fn is_overtaken(&mut self, pending: &Pending, shard_id: u32) -> bool {
-        let first_slot = self.shards.map().and_then(|map| map.slots_of(shard_id)).map_or(0, |slots| slots.first);
+    /// Whether a held request has been overtaken in its old lane, by one for a shard that it uses now.
+    fn is_overtaken(&mut self, pending: &Pending) -> bool {
+        let first_slot = self.shards.map().map_or(0, |map| map.find(pending.span.first).1.first);
         self.lane(pending.shard_id).is_overtaken(pending.number, first_slot)
     }
 
@@ -115,8 +115,12 @@ where
         self.held.sort_by_key(|(pending, _)| pending.number);
         for (pending, operation) in std::mem::take(&mut self.held) {
             match self.shards.route(&operation) {
-                Ok(shard_id) if self.is_overtaken(&pending, shard_id) => self.answer_overtaken(pending),
-                Ok(shard_id) => self.dispatch(Pending { shard_id, ..pending }, operation),
+                Ok(_) if self.is_overtaken(&pending) => self.answer_overtaken(pending),
+                Ok(shard_id) => {
+                    // The split may have separated the request's keys, so it passes the barriers again.
+                    self.barriers.lift(pending.number);
+                    self.admit(Pending { shard_id, ..pending }, operation);
+                }
                 Err(failure) => self.answer(pending, response_of_failure(failure)),
             }
         }

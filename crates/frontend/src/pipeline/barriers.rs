@@ -1,0 +1,138 @@
+//! Keeps a request with keys of several shards in order in all of them.
+//!
+//! Such a request travels in the lane of its first key, and reaches the other shards later, by way of locks. So it is a barrier in each of
+//! its shards: it begins once the earlier requests to them have been answered, and later ones wait for its answer. Requests to other shards
+//! pass it.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use cirrus_proto::ShardMap;
+
+/// The shards that a request names.
+#[derive(Debug)]
+struct Footprint {
+    /// The request's place in the pipeline.
+    number: u64,
+    slots: Vec<u32>,
+    shard_ids: BTreeSet<u32>,
+    /// The size of the map from which `shard_ids` came.
+    shard_count: u32,
+}
+
+impl Footprint {
+    fn shard_ids(&mut self, map: &ShardMap) -> &BTreeSet<u32> {
+        if self.shard_count != map.shard_count() {
+            self.shard_ids = self.slots.iter().map(|slot| map.find(*slot).0).collect();
+            self.shard_count = map.shard_count();
+        }
+        &self.shard_ids
+    }
+}
+
+/// One pipeline's barriers, and the requests behind them. The pipeline's limits bound their number.
+#[derive(Debug)]
+pub(super) struct Barriers<T> {
+    /// The barriers that have begun, and have not been answered. No two of them have a shard in common.
+    running: Vec<Footprint>,
+    /// Ordered by number.
+    waiting: VecDeque<(Footprint, T)>,
+}
+
+impl<T> Default for Barriers<T> {
+    fn default() -> Self {
+        Barriers { running: Vec::new(), waiting: VecDeque::new() }
+    }
+}
+
+impl<T> Barriers<T> {
+    /// Whether a request to a single shard may begin without asking.
+    pub(super) fn is_empty(&self) -> bool {
+        self.running.is_empty() && self.waiting.is_empty()
+    }
+
+    /// Adds a request, which waits until [`Barriers::take_ready`] returns it.
+    pub(super) fn arrive(&mut self, number: u64, slots: Vec<u32>, request: T) {
+        let place = self.waiting.partition_point(|(earlier, _)| earlier.number < number);
+        self.waiting.insert(place, (Footprint { number, slots, shard_ids: BTreeSet::new(), shard_count: 0 }, request));
+    }
+
+    /// Lets requests pass the one with this number, if it is a barrier that has begun.
+    pub(super) fn lift(&mut self, number: u64) {
+        self.running.retain(|barrier| barrier.number != number);
+    }
+
+    /// Returns the requests that may begin now, in their order. `is_idle` says whether all requests to a shard that have begun were
+    /// answered.
+    pub(super) fn take_ready(&mut self, map: &ShardMap, is_idle: impl Fn(u32) -> bool) -> Vec<T> {
+        let mut closed: BTreeSet<u32> =
+            self.running.iter_mut().flat_map(|barrier| barrier.shard_ids(map)).copied().collect();
+        let (mut ready, mut entered, mut place) = (Vec::new(), BTreeSet::new(), 0);
+        while closed.len() < map.shard_count() as usize
+            && let Some((footprint, _)) = self.waiting.get_mut(place)
+        {
+            let shard_ids = footprint.shard_ids(map);
+            let is_barrier = shard_ids.len() > 1;
+            let must_wait = !shard_ids.is_disjoint(&closed)
+                || is_barrier && shard_ids.iter().any(|id| entered.contains(id) || !is_idle(*id));
+            if must_wait || is_barrier { &mut closed } else { &mut entered }.extend(shard_ids.iter().copied());
+            if must_wait {
+                place += 1;
+            } else if let Some((footprint, request)) = self.waiting.remove(place) {
+                self.running.extend(is_barrier.then_some(footprint));
+                ready.push(request);
+            }
+        }
+        ready
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    /// A slot in each of four shards, and one in the half that a split takes from the first.
+    const A: u32 = 0;
+    const B: u32 = 5000;
+    const C: u32 = 9000;
+    const D: u32 = 13000;
+    const UPPER_A: u32 = 4000;
+
+    fn barriers(requests: &[&[u32]]) -> Barriers<u64> {
+        let mut barriers = Barriers::default();
+        (0..).zip(requests).for_each(|(number, slots)| barriers.arrive(number, slots.to_vec(), number));
+        barriers
+    }
+
+    #[test]
+    fn a_barrier_waits_for_earlier_requests_and_holds_later_ones_only_in_its_shards() {
+        let (map, mut barriers) = (ShardMap::even(4), barriers(&[&[B], &[A, B], &[B], &[A], &[C]]));
+        assert_eq!(barriers.take_ready(&map, |_| true), [0, 4]);
+        assert_eq!(barriers.take_ready(&map, |shard_id| shard_id != 2), [0; 0]);
+        assert_eq!(barriers.take_ready(&map, |shard_id| shard_id != 3), [1]);
+        barriers.lift(4);
+        assert_eq!(barriers.take_ready(&map, |_| true), [0; 0]);
+        barriers.lift(1);
+        assert_eq!(barriers.take_ready(&map, |_| true), [2, 3]);
+        assert!(barriers.is_empty());
+    }
+
+    #[test]
+    fn barriers_run_together_unless_they_share_a_shard() {
+        let (map, mut barriers) = (ShardMap::even(4), barriers(&[&[A, B], &[C, D], &[B, C], &[A]]));
+        assert_eq!(barriers.take_ready(&map, |_| true), [0, 1]);
+        barriers.lift(0);
+        assert_eq!(barriers.take_ready(&map, |_| true), [3]);
+        barriers.lift(1);
+        assert_eq!(barriers.take_ready(&map, |_| true), [2]);
+    }
+
+    #[test]
+    fn a_barrier_follows_its_keys_into_a_new_shard() {
+        let (mut map, mut barriers) = (ShardMap::even(4), barriers(&[&[B, UPPER_A], &[UPPER_A], &[A]]));
+        assert_eq!(barriers.take_ready(&map, |_| true), [0]);
+        map.split(1).unwrap();
+        assert_eq!(barriers.take_ready(&map, |_| true), [2]);
+    }
+}
