@@ -69,7 +69,7 @@ export type StatusCode =
     | "UNIMPLEMENTED"
     | "UNAUTHENTICATED"
 
---- Reads and writes the keys in the call's shard.
+--- Reads and writes keys, in any shard.
 declare kv: {
     --- Returns the value, or nil if there is none.
     get: (key: Text) -> string?,
@@ -92,7 +92,7 @@ declare kv: {
     scan: (prefix: Text, options: ScanOptions?) -> ({ Pair }, string?),
 }
 
---- Reads and writes the SQLite databases in the call's shard.
+--- Reads and writes SQLite databases, in any shard.
 declare sql: {
     --- Runs a statement, and returns what it changed. Its parameters are values for `?`, or one table for `:name`. For a list of
     --- statements, which take effect together or not at all, it returns the list of their results.

@@ -23,6 +23,7 @@
 
 mod describe;
 mod harness;
+mod remote_reads;
 mod report;
 mod shards;
 #[cfg(test)]

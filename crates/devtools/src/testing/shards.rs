@@ -148,7 +148,8 @@ impl<'a> Shards<'a> {
         shard_id: u32,
         trace: &Trace,
     ) -> Result<(CallResult, Vec<TestWrite>), Failure> {
-        let mut transaction = Transaction::new(&self.state, self.head, &self.settings.limits);
+        let view = super::remote_reads::RemoteReads::new(&self.state, &request.key, self.settings);
+        let mut transaction = Transaction::new(&view, self.head, &self.settings.limits);
         let before = transaction.savepoint();
         let Some(runtime) = self.runtimes.get_mut(&shard_id) else {
             return Err(Failure::internal(format!("shard {shard_id} has no runtime")));
@@ -170,7 +171,8 @@ impl<'a> Shards<'a> {
             patience: None,
         };
         let databases = self.databases.as_mut().map(|databases| &mut **databases as &mut dyn SqlDatabases);
-        let outcome = runtime.call(invocation, &mut transaction, &AnyKey, databases)?;
+        let outcome = runtime.call(invocation, &mut transaction, &AnyKey, databases);
+        let outcome = view.check().and(outcome)?;
         let writes = transaction.values_written_after(before)?.into_iter().map(|(key, value)| TestWrite {
             key,
             expires_at_ms: value.as_ref().map_or(0, |value| value.expires_at_ms),

@@ -98,7 +98,7 @@ fn a_call_runs_as_on_a_server() {
         expect.match(tostring(problem), '^PROCEDURE_FAILED: stock:12: attempt to index nil')
         expect.equal(kv.get('shoes'), nil, 'a call that fails writes nothing')",
     );
-    passes("expect.error('CROSS_SHARD', call, 'stock.across', 'shoes')");
+    passes("kv.put('elsewhere', 7) expect.equal(call('stock.across', 'shoes'), '7')");
     passes("expect.error('CALL_TIMEOUT', call, 'stock.spin', 'shoes')");
     passes("expect.error('KEY_EMPTY', call, 'stock.reserve', '', 1)");
     passes("expect.error('LIBRARY_NOT_FOUND', call, 'nowhere.f', 'k')");
@@ -134,26 +134,28 @@ fn values_have_types_both_ways() {
         expect.error('PROCEDURE_RETURNED_NOTHING', call_text, 'stock.peek', 'none')
         expect.equal(call('stock.peek', 'none'), nil)
         expect.equal(call('stock.both', {'{a}1', '{a}2'}), {'{a}1', '{a}2'})
-        expect.error('CROSS_SHARD', call, 'stock.both', {'shoes', 'elsewhere'})",
+        expect.equal(call('stock.both', {'shoes', 'elsewhere'}), {'shoes', 'elsewhere'})",
     );
 }
 
 #[test]
-fn each_call_sees_its_shard_and_the_test_sees_all() {
+fn a_call_sees_all_shards_within_the_limit_of_a_transaction() {
     passes(
         "for i = 1, 100 do kv.put('key' .. i, i) end
         expect.equal(#kv.scan('key'), 100)
-        local seen = tonumber(call('stock.count', 'key1'))
-        assert(seen > 0 and seen < 50, seen)
-        kv.put('{key1}.more', 1)
-        expect.equal(tonumber(call('stock.count', 'key1')), seen + 1)
+        expect.equal(call('stock.count', 'key1'), 100)
         _iterinit()
         expect.equal(_iternext(), 'key1')
         expect.equal(_iternext(), 'key10')",
     );
-    let one = TestSettings { shard_count: 1, ..TestSettings::default() };
-    let source = "function test_it() kv.put('elsewhere', 7) expect.equal(call('stock.across', 'shoes'), '7') end";
-    assert_eq!(run_with(&one, source, "").unwrap()[0].failure, None);
+    let limits = Limits { transaction_read_bytes: 1000, ..Limits::DEFAULT };
+    let source = "function test_it()
+        kv.put('elsewhere', string.rep('x', 2000))
+        expect.equal(call('stock.count', '{elsewhere}'), 1)
+        expect.match(expect.error('TRANSACTION_TOO_LARGE', call, 'stock.across', 'shoes').message, 'limit of 1000')
+        expect.error('TRANSACTION_TOO_LARGE', call, 'stock.count', 'shoes')
+    end";
+    assert_eq!(run_with(&TestSettings { limits, ..TestSettings::default() }, source, "").unwrap()[0].failure, None);
 }
 
 #[test]
