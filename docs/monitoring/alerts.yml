@@ -32,6 +32,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A replica of shard {{ $labels.shard }} does not keep up. `cirrus status` names its node."
+      - alert: CirrusLockOld
+        expr: max by (job, shard) (cirrus_oldest_lock_seconds) > 5
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "Users of shard {{ $labels.shard }} wait for a transaction whose first shard does not answer. See `cirrus status`."
       - alert: CirrusDiskFilling
         expr: cirrus_disk_free_bytes / cirrus_disk_size_bytes < 0.2
         for: 5m

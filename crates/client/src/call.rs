@@ -20,7 +20,7 @@ impl CallOptions {
         CallOptions::default()
     }
 
-    /// Passes a further key, before the arguments. If it is in another shard, the call fails with `CROSS_SHARD` before it runs.
+    /// Passes a further key, before the arguments. It may be in any shard.
     pub fn also_key(mut self, key: impl AsRef<[u8]>) -> Self {
         self.more_keys.push(owned(key));
         self

@@ -134,8 +134,8 @@ impl Client {
         Ok(self.raw().send(request).await?.value)
     }
 
-    /// Applies several writes, either all or none, and returns a result for each. The keys must be in one shard, which a common hash tag
-    /// ensures. A condition that does not hold is an error.
+    /// Applies several writes, either all or none, and returns a result for each. The keys may be in any shards; a common hash tag
+    /// makes the batch faster. A condition that does not hold is an error.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
@@ -149,7 +149,7 @@ impl Client {
         batch.send(self.raw()).await
     }
 
-    /// Makes comparisons, and then runs one of two lists of operations, as one atomic step. The keys must be in one shard.
+    /// Makes comparisons, and then runs one of two lists of operations, as one atomic step. The keys may be in any shards.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {

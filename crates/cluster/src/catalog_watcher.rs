@@ -74,7 +74,10 @@ impl CatalogWatcher {
             self.replication.raise_feature_level(level);
             tracing::info!(feature_level = level, "the cluster has reached a feature level");
         }
-        let schedules = catalog::schedules(&catalog.view())?.into_iter().filter_map(SpreadSchedule::of).collect();
+        let schedules = match level < cirrus_proto::feature_level::TRANSACTIONS {
+            true => catalog::schedules(&catalog.view())?.into_iter().filter_map(SpreadSchedule::of).collect(),
+            false => Arc::default(),
+        };
         // The map comes first, so that it is never older than the layout.
         self.router.notice_splits(&layout);
         self.cluster.advance(CatalogSnapshot {

@@ -91,6 +91,13 @@ impl Authorizer {
         }
     }
 
+    /// Whether the caller has a right that a method does not need, but that adds to its answer. A caller without it is not audited.
+    pub(crate) fn allows(&self, caller: &Caller, action: Action, method: &str) -> bool {
+        let policy = self.rights().policy();
+        self.rights().check_caller(&policy, caller, method).is_ok()
+            && (!policy.is_enforced() || policy.decide(caller, action, &Resource::Request(method)).allowed)
+    }
+
     /// Checks a request that no shard's leader checks again, with all changes of rights that have been acknowledged.
     pub(crate) async fn check_with_latest(
         &self,

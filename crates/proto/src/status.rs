@@ -71,6 +71,10 @@ pub fn to_json(status: &StatusResponse) -> Value {
     });
     let shards = status.shards.iter().map(|shard| {
         let slots = shard.slots.iter().map(|range| json!({ "first": range.first, "last": range.last }));
+        let hot_users = shard
+            .hot_users
+            .iter()
+            .map(|hot| json!({ "user": hot.user.escape_ascii().to_string(), "waits": hot.waits }));
         json!({
             "shard_id": shard.shard_id,
             "slots": slots.collect::<Vec<_>>(),
@@ -84,6 +88,9 @@ pub fn to_json(status: &StatusResponse) -> Value {
             "entries_per_second": shard.entries_per_second,
             "split_reason": shard.split_reason,
             "has_leftovers": shard.has_leftovers,
+            "locks": shard.locks,
+            "oldest_lock_ms": shard.oldest_lock_ms,
+            "hot_users": hot_users.collect::<Vec<_>>(),
             "role": shard.role,
             "problem": shard.problem,
             "applied_index": shard.applied_index,

@@ -29,9 +29,7 @@ pub(crate) async fn prepare(client: &Client) -> Result<()> {
 
 /// Asks for the splits at random times. Returns after the world has healed, and all splits are complete.
 pub(crate) async fn run(client: Client, settings: Settings, progress: Arc<Progress>) -> Result<()> {
-    let ask = |shard_count| {
-        client.admin().split_shards(SplitShardsRequest { shard_count, accept_cross_shard: true, ..Default::default() })
-    };
+    let ask = |shard_count| client.admin().split_shards(SplitShardsRequest { shard_count, ..Default::default() });
     let (mut asked, goal) = (settings.shards, settings.shards + settings.splits);
     while !progress.is_healed.load(Ordering::Relaxed) {
         // Any request may fail during a fault.

@@ -40,6 +40,8 @@ pub struct Resolver {
 impl Resolver {
     /// Creates the task from the parts that it uses.
     pub fn new(router: &Arc<Router>, replication: &Arc<Replication>) -> Self {
+        // An alert needs this metric before there has been a lock. The catalog never has one.
+        metrics::gauge!("cirrus_oldest_lock_seconds", "shard" => cirrus_proto::CATALOG_SHARD.to_string()).set(0);
         Resolver {
             router: router.clone(),
             replication: replication.clone(),

@@ -1,9 +1,8 @@
 //! Tokyo Tyrant's functions, so that scripts for it and for LightCloud run unchanged. They are an extension of `cirrus-procedures`.
 //!
 //! Source: the manual of Tokyo Tyrant 1.1.41, "Lua Extension", and, for details that it does not mention, the behaviour of its server. All
-//! functions differ from Tokyo Tyrant's in three ways. A key or value that exceeds a limit, and a key of another shard, raise an error,
-//! since returning false would hide the reason. Functions that act on "the database" act on the call's shard. Strings may contain any
-//! bytes, while Tokyo Tyrant sometimes stops at a NUL.
+//! functions differ from Tokyo Tyrant's in two ways. A key or value that exceeds a limit raises an error, since returning false would
+//! hide the reason. Strings may contain any bytes, while Tokyo Tyrant sometimes stops at a NUL.
 //!
 //! `tyrant.luau` implements the functions that call back into Lua (`_foreach`, `_mapreduce`, `_stashforeach`, `_eval`) and those that only
 //! work on tables (`_isect`, `_union`). It uses internal operations that scripts cannot reach.

@@ -1,4 +1,4 @@
-//! Reads and writes single keys, and counts or removes all keys of the shard.
+//! Reads and writes single keys, and counts or removes all keys.
 
 use bytes::Bytes;
 use cirrus_procedures::extension::{
@@ -115,7 +115,7 @@ fn add_double(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> An
     one(Value::Number(sum))
 }
 
-/// `_fwmkeys(prefix[, max])`: returns the shard's keys that begin with `prefix`, in byte order, at most `max`. If `max` is negative, which
+/// `_fwmkeys(prefix[, max])`: returns the keys that begin with `prefix`, in byte order, at most `max`. If `max` is negative, which
 /// is the default, there is no limit.
 fn forward_matching_keys(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let prefix = expect_text(lua, "prefix", &arguments[0])?;
@@ -139,7 +139,7 @@ fn forward_matching_keys(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Va
     one(Value::Table(keys))
 }
 
-/// `_vanish()`: removes all keys of the shard, and returns true. If there are more keys than one call may write, raises
+/// `_vanish()`: removes all keys, and returns true. If there are more keys than one call may write, raises
 /// `WRITE_SET_TOO_LARGE` and removes none.
 pub(super) fn vanish(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
     let savepoint = access.transaction.savepoint();
@@ -168,13 +168,13 @@ fn remove_all(access: &mut Access<'_, '_>) -> Result<(), Raised> {
     }
 }
 
-/// `_rnum()`: returns the number of keys in the shard. It counts them, which takes time if there are many.
+/// `_rnum()`: returns the number of keys in all shards. It counts them, which takes time if there are many.
 fn record_count(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
     let (count, _) = measure(access)?;
     one(Value::Number(count as f64))
 }
 
-/// `_size()`: returns the total size of the shard's keys and values in bytes. Like `_rnum()`, it reads all of them.
+/// `_size()`: returns the total size of the keys and values in bytes. Like `_rnum()`, it reads all of them.
 fn size(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
     let (_, bytes) = measure(access)?;
     one(Value::Number(bytes as f64))

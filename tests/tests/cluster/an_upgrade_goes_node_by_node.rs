@@ -5,9 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Result, ensure};
+use cirrus_client::Batch;
+use cirrus_proto::Reason;
 use cirrus_proto::feature_level::MAX as NEW_LEVEL;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
 use cirrus_tests::command_line::{finish, provided_by};
+use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::steady_load::SteadyLoad;
 use cirrus_tests::wait::eventually;
@@ -45,6 +48,34 @@ async fn roll(cluster: &mut TestCluster, load: &SteadyLoad, binary: &Path, flags
     Ok(())
 }
 
+/// Moves money between two shards, in a batch and in a call. Returns the reasons for which they were refused.
+async fn transfer_across_shards(cluster: &TestCluster) -> Result<[Option<Reason>; 2]> {
+    let client = cluster.client(true).await?;
+    ensure!(cluster.shard_of("foo").await? != cluster.shard_of("bar").await?);
+    client
+        .admin()
+        .upload_library("money", "function move(from, to) kv.incr(from, -1) return kv.incr(to, 1) end")
+        .await?;
+    let batch = client.batch(Batch::new().increment("foo", -1).increment("bar", 1)).await.map(drop);
+    let call = client.raw().send(call_request("money.move", "foo", &["bar"])).await.map(drop);
+    let reasons = [batch, call].map(|outcome| outcome.err().map(|error| error.reason().unwrap_or(Reason::Internal)));
+    let moved = reasons.iter().filter(|reason| reason.is_none()).count() as i64;
+    ensure!((client.increment("foo", 0).await?, client.increment("bar", 0).await?) == (-moved, moved), "{reasons:?}");
+    Ok(reasons)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_cross_shards_only_once_the_upgrade_is_final() -> TestResult {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..Default::default() })?;
+    cluster.set_program(1, &cirrus_binary()?, &["--preserve-downgrade"])?;
+    cluster.start_all().await?;
+    assert_eq!(transfer_across_shards(&cluster).await?, [Some(Reason::CrossShard); 2]);
+    cluster.command_line().succeeds(&["upgrade", "finalize"]).await?;
+    wait_for_level(&cluster, NEW_LEVEL).await?;
+    assert_eq!(transfer_across_shards(&cluster).await?, [None; 2]);
+    Ok(())
+}
+
 async fn wait_for_level(cluster: &TestCluster, level: u32) -> Result<()> {
     eventually("all nodes are at the level", async || {
         for node in cluster.all_nodes()? {
@@ -67,9 +98,11 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
     roll(&mut cluster, &load, &new, &["--preserve-downgrade"]).await?;
     assert!(cirrus.succeeds(&["upgrade", "status"]).await?.contains("The old version can still return"));
     wait_for_level(&cluster, OLD_LEVEL).await?;
+    assert_eq!(transfer_across_shards(&cluster).await?, [Some(Reason::CrossShard); 2]);
     roll(&mut cluster, &load, &old, &[]).await?;
     roll(&mut cluster, &load, &new, &[]).await?;
     wait_for_level(&cluster, NEW_LEVEL).await?;
+    assert_eq!(transfer_across_shards(&cluster).await?, [None; 2]);
     roll(&mut cluster, &load, &new, &[]).await?;
     load.check(&cluster).await?;
     ends.store(true, Ordering::Relaxed);
@@ -114,6 +147,9 @@ async fn either_version_refills_the_other_until_the_upgrade_is_final() -> TestRe
     let mut old_client = tokio::process::Command::new(&old);
     old_client.args(["get", "key-7", "--endpoints", &cirrus.endpoints]);
     assert_eq!(finish(old_client, "").await?.output, "value\n");
+    let mut old_client = tokio::process::Command::new(&old);
+    old_client.args(["cluster", "split", "1", "--accept-cross-shard", "--dry-run", "--endpoints", &cirrus.endpoints]);
+    assert_eq!(finish(old_client, "").await?.code, 0);
     cluster.stop(3).await?;
     cluster.set_program(3, &old, &[])?;
     assert!(cluster.refuses_to_start(3).await?.contains("install a newer version"));

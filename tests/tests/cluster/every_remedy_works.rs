@@ -110,7 +110,7 @@ async fn freeing_space_needs_no_restart() -> TestResult {
     assert_eq!(client.get("key").await?, Some("before".into()));
     client.delete("key").await?;
     eventually("a split would wait", async || {
-        let run = cluster.command_line().run(&["cluster", "split", "1", "--accept-cross-shard", "--dry-run"]).await?;
+        let run = cluster.command_line().run(&["cluster", "split", "1", "--dry-run"]).await?;
         ensure!(run.output.contains("less free space"), "{run:?}");
         Ok(())
     })

@@ -4,16 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
-use cirrus_client::Client;
-use cirrus_proto::Reason;
+use cirrus_client::{Batch, Client};
 use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{
     BatchRequest, IncrementRequest, PipelineRequest, PutRequest, RequestId, ScanRequest, ScheduleProcedureRequest,
     SlotRange, SplitShardsRequest, SqlListRequest, WriteOperation, write_operation,
 };
-use cirrus_tests::cluster::{ClusterOptions, TestCluster};
-use cirrus_tests::node_client::{call_request, reason};
+use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
+use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::{check_even, check_split, scanned_keys, set};
 use cirrus_tests::sql::{database, execute_request, single_integer, statement};
@@ -36,10 +35,7 @@ const STEPS: [&str; 10] = [
 ];
 
 async fn ask_for(client: &Client, shard_count: u32) -> Result<()> {
-    client
-        .admin()
-        .split_shards(SplitShardsRequest { shard_count, accept_cross_shard: true, ..Default::default() })
-        .await?;
+    client.admin().split_shards(SplitShardsRequest { shard_count, ..Default::default() }).await?;
     Ok(())
 }
 
@@ -176,7 +172,8 @@ async fn a_batch_whose_keys_were_separated_still_gets_its_reply() -> TestResult 
     let first = send(1).await?;
     split_to(&client, 2).await?;
     assert_eq!(send(1).await?, first);
-    assert_eq!(send(2).await.err().as_ref().and_then(reason), Some(Reason::CrossShard));
+    send(2).await?;
+    assert_eq!((client.get("foo").await?, client.get("bar").await?), (Some("2".into()), Some("2".into())));
     Ok(())
 }
 
@@ -259,8 +256,7 @@ async fn a_large_shard_and_a_busy_one_split_by_themselves_but_not_for_one_hash_t
 async fn the_command_refuses_waits_and_cancels() -> TestResult {
     let (mut cluster, client) = start(3, 1, "").await?;
     let cirrus = cluster.command_line();
-    assert!(cirrus.fails(&["cluster", "split", "1"]).await?.contains("--accept-cross-shard"));
-    assert!(cirrus.succeeds(&["cluster", "split", "1", "--accept-cross-shard"]).await?.contains("has 2 data shards"));
+    assert!(cirrus.succeeds(&["cluster", "split", "1"]).await?.contains("has 2 data shards"));
     eventually("a key of the upper half is in the new shard", async || {
         let found = cirrus.json(&["cluster", "locate", "foo"]).await?;
         ensure!(found["slot"] == 12182 && found["shard_id"] == 2, "{found}");
@@ -298,9 +294,40 @@ async fn the_command_refuses_waits_and_cancels() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_split_breaks_a_schedule_only_with_consent_and_the_status_names_it() -> TestResult {
-    let (cluster, client) = start(1, 2, "").await?;
-    let cirrus = cluster.command_line();
+async fn a_schedule_goes_on_when_a_split_separates_its_keys() -> TestResult {
+    let (cluster, client) = start(1, 1, "").await?;
+    client.admin().upload_library("work", "function run(one, other) kv.incr(one) return kv.incr(other) end").await?;
+    client.admin().schedule_procedure(schedule_of_two_halves()).await?;
+    split_to(&client, 2).await?;
+    let before = client.increment("bar", 0).await?;
+    eventually("the schedule changes both keys", async || {
+        let counts = client.batch(Batch::new().increment("foo", 0).increment("bar", 0)).await?;
+        assert_eq!(counts[0], counts[1]);
+        ensure!(client.increment("bar", 0).await? > before + 1);
+        Ok(())
+    })
+    .await?;
+    assert!(!cluster.command_line().succeeds(&["status"]).await?.contains("nightly"));
+    Ok(())
+}
+
+fn schedule_of_two_halves() -> ScheduleProcedureRequest {
+    ScheduleProcedureRequest {
+        name: "nightly".into(),
+        procedure: "work.run".into(),
+        key: "foo".into(),
+        more_keys: vec!["bar".into()],
+        every_ms: 100,
+        ..Default::default()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_split_breaks_a_schedule_before_the_upgrade_is_complete() -> TestResult {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, shards: 2, ..Default::default() })?;
+    cluster.set_program(1, &cirrus_binary()?, &["--preserve-downgrade"])?;
+    cluster.start_all().await?;
+    let (cirrus, client) = (cluster.command_line(), cluster.client(true).await?);
     let key_in = |quarter| {
         (0..1000)
             .map(|nth| format!("k{nth}"))
@@ -308,14 +335,8 @@ async fn a_split_breaks_a_schedule_only_with_consent_and_the_status_names_it() -
             .context("a key")
     };
     client.admin().upload_library("work", "function run() return 1 end").await?;
-    let schedule = ScheduleProcedureRequest {
-        name: "nightly".into(),
-        procedure: "work.run".into(),
-        key: key_in(1)?.into(),
-        more_keys: vec![key_in(2)?.into()],
-        every_ms: 60_000,
-        ..Default::default()
-    };
+    let (key, more_keys) = (key_in(1)?.into(), vec![key_in(2)?.into()]);
+    let schedule = ScheduleProcedureRequest { key, more_keys, ..schedule_of_two_halves() };
     for arguments in [&["pause"][..], &["split", "1", "--no-wait"], &["plan"]] {
         cirrus.succeeds(&[&["cluster"], arguments].concat()).await?;
     }
@@ -325,15 +346,9 @@ async fn a_split_breaks_a_schedule_only_with_consent_and_the_status_names_it() -
     cirrus.succeeds(&["cluster", "resume"]).await?;
 
     client.admin().schedule_procedure(schedule).await?;
-    assert!(
-        cirrus
-            .fails(&["cluster", "split", "--to", "4"])
-            .await?
-            .contains("would separate the keys of the schedule nightly")
-    );
-    cirrus.succeeds(&["cluster", "split", "2"]).await?;
-    assert!(!cirrus.succeeds(&["status"]).await?.contains("nightly"));
-    cirrus.succeeds(&["cluster", "split", "1", "--accept-cross-shard"]).await?;
-    assert!(cirrus.succeeds(&["status"]).await?.contains("has separated the keys of the schedule nightly"));
+    let refusal = cirrus.fails(&["cluster", "split", "1"]).await?;
+    assert!(refusal.contains("would separate the keys of the schedule nightly: complete the upgrade"), "{refusal}");
+    cirrus.succeeds(&["upgrade", "finalize"]).await?;
+    assert!(cirrus.succeeds(&["cluster", "split", "1"]).await?.contains("has 3 data shards"));
     Ok(())
 }

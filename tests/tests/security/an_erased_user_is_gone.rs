@@ -189,7 +189,7 @@ async fn no_shard_keeps_the_names_after_splits() -> TestResult {
         Ok(found)
     };
     assert!(names_in_states("ada").await?.len() >= 4);
-    cirrus.json(&["cluster", "split", "--to", "4", "--accept-cross-shard", "--no-wait"]).await?;
+    cirrus.json(&["cluster", "split", "--to", "4", "--no-wait"]).await?;
     for (user, shard_count) in [("ada", 2), ("bob", 4)] {
         eventually("a shard has split", async || {
             ensure!(cluster.status().await?.shards.len() > shard_count);
@@ -213,7 +213,7 @@ async fn a_later_backup_reuses_no_copy_with_the_names() -> TestResult {
     client.put("filler", vec![0; 100_000]).await?;
     client.put(format!("{{ada}}.{}", marker("ada")), "").await?;
     let copies = Path::new(&cluster.begin_archive().await?).join("bases");
-    cirrus.json(&["cluster", "split", "1", "--accept-cross-shard"]).await?;
+    cirrus.json(&["cluster", "split", "1"]).await?;
     cirrus.json(&["backup", "create"]).await?;
     assert!(files_with(&copies, "Zq7xK2mVw9RtYb4HnC6jLp")? > 0);
     cirrus.json(&["erase-user", "ada", "--yes"]).await?;

@@ -98,9 +98,6 @@ pub(crate) struct SplitArgs {
     /// Drop the splits that have not begun.
     #[arg(long, group = "what")]
     pub(crate) cancel: bool,
-    /// Go on even if this separates a schedule's keys, or splits the only shard, in which procedures may use any keys together.
-    #[arg(long)]
-    pub(crate) accept_cross_shard: bool,
     #[command(flatten)]
     pub(crate) options: ChangeOptions,
 }

@@ -166,7 +166,7 @@ pub(crate) struct CallArguments {
     #[arg(value_name = "LIB[@VERSION].FUNCTION")]
     pub(crate) procedure: String,
     /// The function's first argument, a key whose shard runs the call. To pass more keys, repeat this option; they become the next
-    /// arguments. All keys must be in one shard.
+    /// arguments. They may be in any shards.
     #[arg(long = "key", value_name = "KEY", required = true)]
     pub(crate) keys: Vec<OsString>,
     /// Read the arguments as JSON, so that they keep their types. 64-bit integers stay exact. An argument that is not JSON, such as ada, is
@@ -200,7 +200,7 @@ pub(crate) struct ScheduleArguments {
     #[arg(long, value_name = "DURATION", value_parser = interval)]
     pub(crate) every: Duration,
     /// The function's first argument, a key whose shard runs the calls. To pass more keys, repeat this option; they become the next
-    /// arguments. All keys must be in one shard.
+    /// arguments. They may be in any shards.
     #[arg(long = "key", value_name = "KEY", required = true)]
     pub(crate) keys: Vec<OsString>,
     /// Read the arguments as JSON, like `proc call --json`.

@@ -79,6 +79,13 @@ fn print(status: &StatusResponse) -> io::Result<()> {
         shards.add_row(shard_row(shard));
     }
     output::print_table(&shards)?;
+    let contended: Vec<_> = status.shards.iter().filter_map(contention_row).collect();
+    if !contended.is_empty() {
+        let mut locks = output::table(["SHARD", "LOCKS", "OLDEST", "HOT USERS (WAITS)"]);
+        locks.add_rows(contended);
+        output::line("")?;
+        output::print_table(&locks)?;
+    }
     let label = if output::is_coloured(&io::stdout()) { "\x1b[1;33mwarning:\x1b[0m" } else { "warning:" };
     if !status.warnings.is_empty() {
         output::line("")?;
@@ -130,6 +137,20 @@ fn shard_row(shard: &ShardStatus) -> [String; 10] {
         shard.last_log_index.to_string(),
         size(shard.state_disk_bytes.saturating_add(shard.state_memory_bytes)),
     ]
+}
+
+/// Returns `None` if the shard has neither locks nor hot users.
+fn contention_row(shard: &ShardStatus) -> Option<[String; 4]> {
+    let hot: Vec<_> =
+        shard.hot_users.iter().map(|hot| format!("{} ({})", hot.user.escape_ascii(), hot.waits)).collect();
+    (shard.locks > 0 || !hot.is_empty()).then(|| {
+        [
+            shard.shard_id.to_string(),
+            shard.locks.to_string(),
+            if shard.locks == 0 { "-".to_owned() } else { format!("{} ms", shard.oldest_lock_ms) },
+            if hot.is_empty() { "-".to_owned() } else { hot.join(", ") },
+        ]
+    })
 }
 
 pub(super) fn node_ids(ids: &[u64]) -> String {

@@ -123,7 +123,8 @@ impl AttemptError {
         }
     }
 
-    /// Whether the shard map may be out of date. After CROSS_SHARD, the caller may have grouped its keys by a map from before a split.
+    /// Whether the shard map may be out of date. A cluster below feature level 3 answers CROSS_SHARD if the caller has grouped its keys
+    /// by a map from before a split.
     pub(crate) fn suggests_stale_map(&self) -> bool {
         match self {
             AttemptError::NotSent(_) | AttemptError::Lost(_) | AttemptError::TimedOut(_) => true,

@@ -17,7 +17,7 @@ use cirrus_proto::v1::{
     DeleteScheduleRequest, DeleteScheduleResponse, ListSchedulesRequest, ListSchedulesResponse, ReadConsistency,
     Schedule, ScheduleProcedureRequest, ScheduleProcedureResponse, ScheduleStatus, SlotRange,
 };
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, feature_level};
 use tokio::time::Instant;
 
 use super::Definitions;
@@ -34,18 +34,21 @@ impl Definitions {
     /// Creates a schedule, or returns an identical existing one.
     ///
     /// # Errors
-    /// CROSS_SHARD, INVALID_FIELD, LIBRARY_NOT_FOUND, FUNCTION_NOT_FOUND, SCHEDULE_EXISTS, SCHEDULES_FULL, and those of
-    /// [`Router::command`](crate::Router::command).
+    /// INVALID_FIELD, LIBRARY_NOT_FOUND, FUNCTION_NOT_FOUND, SCHEDULE_EXISTS, SCHEDULES_FULL, CROSS_SHARD before feature level 3, and those
+    /// of [`Router::command`](crate::Router::command).
     pub async fn schedule_procedure(
         &self,
         request: ScheduleProcedureRequest,
         deadline: Instant,
     ) -> Result<ScheduleProcedureResponse, Failure> {
-        // The keys must stay together in the splits that are already planned.
-        let planned = self.cluster.layout().shard_map(self.cluster.require_info()?.first_shard_count, usize::MAX)?;
-        shard_of_command(&Command::own(Kind::Call(schedules::call(&request))), &planned).map_err(|failure| {
-            Failure { message: format!("after the planned splits, {}", failure.message), ..failure }
-        })?;
+        if self.cluster.check_feature_level(feature_level::TRANSACTIONS).is_err() {
+            // Until then, the keys must stay together, even in the splits that are already planned.
+            let planned =
+                self.cluster.layout().shard_map(self.cluster.require_info()?.first_shard_count, usize::MAX)?;
+            shard_of_command(&Command::own(Kind::Call(schedules::call(&request))), &planned).map_err(|failure| {
+                Failure { message: format!("after the planned splits, {}", failure.message), ..failure }
+            })?;
+        }
         match self.router.change_catalog(Kind::ScheduleProcedure(request), deadline).await?.reply.kind {
             Some(reply::Kind::ScheduleProcedure(response)) => Ok(response),
             other => Err(unexpected(other)),

@@ -66,6 +66,9 @@ pub(crate) struct Observed {
     pub(crate) nodes: BTreeMap<u64, NodeFacts>,
     /// `None` for a shard whose leader did not report.
     pub(crate) shards: BTreeMap<u32, Option<ShardFacts>>,
+    /// Whether the feature level allows transactions across shards. Until then, a split can make requests fail.
+    pub(crate) has_transactions: bool,
+    /// Empty once the cluster has transactions.
     pub(crate) schedules: Arc<[SpreadSchedule]>,
 }
 

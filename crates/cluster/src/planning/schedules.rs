@@ -1,4 +1,5 @@
-//! Finds the schedules that a split would break, or has broken, because their keys have no common hash tag.
+//! Finds the schedules that a split would break, or has broken, because their keys have no common hash tag. That only matters until the
+//! feature level allows transactions across shards.
 
 use cirrus_proto::ShardMap;
 use cirrus_proto::routing::slot;

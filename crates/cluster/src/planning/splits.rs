@@ -10,7 +10,7 @@ use super::{Draft, ShardFacts};
 /// Maximum number of entries that a voter may lack when a split begins. One that is further behind might need copies of both shards.
 const LAG_MAX: u64 = 1000;
 pub(crate) const SPLIT_REASON_BYTES_MAX: usize = 64;
-const SCHEDULE_REMEDY: &str = "delete it, and create it with keys that have a common hash tag";
+const UPGRADE_REMEDY: &str = "complete the upgrade, which allows requests across shards (`cirrus upgrade status`)";
 
 impl Draft {
     /// Adds the splits that an operator asks for, unless they are planned or complete.
@@ -43,13 +43,10 @@ impl Draft {
                 ),
             });
         }
-        if before == 1 && shard_id <= 1 && !request.accept_cross_shard {
-            let also =
-                self.harm_to_schedules(map.slots_of(1)).map(|harm| format!(" Also, {harm}.")).unwrap_or_default();
+        if before == 1 && shard_id <= 1 && !self.observed.has_transactions {
             return refused(format!(
-                "the cluster has one shard, so batches, procedures and schedules may use any keys together. After a split, they would \
-                 fail with CROSS_SHARD unless their keys have a common hash tag, and a scan in a procedure would see only \
-                 one shard.{also} If that is fine, use --accept-cross-shard"
+                "the cluster has one shard, so batches, procedures and schedules may use any keys together. At its feature level, they \
+                 would fail with CROSS_SHARD after a split: {UPGRADE_REMEDY}"
             ));
         }
         while map.shard_count() < wanted {
@@ -59,8 +56,8 @@ impl Draft {
                 .shards()
                 .max_by_key(|(id, slots)| ((slots.last - slots.first).checked_ilog2(), bytes(*id), Reverse(*id)));
             let chosen = widest.filter(|_| shard_id == 0).map_or(shard_id, |(id, _)| id);
-            if let Some(harm) = self.harm_to_schedules(map.slots_of(chosen)).filter(|_| !request.accept_cross_shard) {
-                return refused(format!("shard {chosen}: {harm}, or use --accept-cross-shard"));
+            if let Some(harm) = self.harm_to_schedules(map.slots_of(chosen)) {
+                return refused(format!("shard {chosen}: {harm}"));
             }
             let split = map.split(chosen)?;
             self.layout.planned_splits.push(Split { reason: "an operator asked for it".to_owned(), ..split });
@@ -128,7 +125,7 @@ impl Draft {
         if let Ok(map) = self.layout.shard_map(self.observed.first_shard_count, 0) {
             warnings.extend(self.observed.schedules.iter().filter(|schedule| !schedule.works_with(&map)).map(
                 |schedule| {
-                    format!("a split has separated the keys of the schedule {}: {SCHEDULE_REMEDY}", schedule.name)
+                    format!("a split has separated the keys of the schedule {}: {UPGRADE_REMEDY}", schedule.name)
                 },
             ));
         }
@@ -150,7 +147,7 @@ impl Draft {
     fn harm_to_schedules(&self, slots: Option<SlotRange>) -> Option<String> {
         let slots = slots?;
         let name = &self.observed.schedules.iter().find(|schedule| schedule.breaks_if_split(slots))?.name;
-        Some(format!("a split would separate the keys of the schedule {name}: {SCHEDULE_REMEDY}"))
+        Some(format!("a split would separate the keys of the schedule {name}: {UPGRADE_REMEDY}"))
     }
 
     fn automatic_split_obstacle(&self, shard_id: u32, facts: &ShardFacts) -> Option<String> {

@@ -11,6 +11,7 @@ fn cluster(zones: &[&str], shards: u32) -> Draft {
         first_shard_count: shards,
         nodes: (1..).zip(zones.iter().map(|zone| NodeFacts::fresh(zone))).collect(),
         shards: (0..=shards).map(|id| (id, Some(facts.clone()))).collect(),
+        has_transactions: true,
         schedules: Arc::default(),
     };
     Draft::new(StoredLayout::default(), observed)
@@ -188,8 +189,20 @@ fn a_split_waits_until_its_nodes_are_ready_and_then_cannot_be_cancelled() {
 }
 
 #[test]
-fn a_shard_does_not_split_by_itself_if_that_would_break_a_schedule() {
+fn the_only_shard_is_split_once_requests_may_cross_shards() {
+    let request = cirrus_proto::v1::SplitShardsRequest { shard_count: 2, ..Default::default() };
     let mut draft = settled(cluster(&[""], 1));
+    draft.observed.has_transactions = false;
+    assert!(draft.plan_splits(request).unwrap_err().message.contains("complete the upgrade"));
+    draft.observed.has_transactions = true;
+    draft.plan_splits(request).unwrap();
+    assert_eq!(draft.layout.planned_splits.len(), 1);
+}
+
+#[test]
+fn before_the_upgrade_a_shard_does_not_split_by_itself_if_that_would_break_a_schedule() {
+    let mut draft = settled(cluster(&[""], 1));
+    draft.observed.has_transactions = false;
     let facts = draft.observed.shards.get_mut(&1).unwrap().as_mut().unwrap();
     (facts.slots, facts.split_reason) = (Some(SlotRange::ALL), "it is large".to_owned());
     for (other_key, is_broken) in [("bar", true), ("{foo}bar", false)] {

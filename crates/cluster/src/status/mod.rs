@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_proto::v1::{NodeDetails, NodeStatus, ShardStatus, SlotRange, StatusResponse};
+use cirrus_proto::v1::{HotUser, NodeDetails, NodeStatus, ShardStatus, SlotRange, StatusResponse};
 use cirrus_proto::{CATALOG_SHARD, feature_level};
 use cirrus_replication::{Replication, Shard};
 use nix::time::{ClockId, clock_gettime};
@@ -22,6 +22,9 @@ use crate::replicas::split_reasons::SplitReasons;
 use crate::replicas::trends::Trends;
 use crate::routing::Router;
 use crate::view::ClusterView;
+
+/// Maximum number of hot users that the status names for each shard.
+const HOT_USERS_MAX: usize = 5;
 
 /// The settings that a node reports about itself.
 pub struct ReportedConfig {
@@ -131,7 +134,7 @@ impl LocalStatus {
         }
     }
 
-    /// Returns the status with this node's details.
+    /// Returns the status with this node's details, and the locks in the shards that it leads.
     pub(crate) fn detailed_status(&self) -> StatusResponse {
         let (mut status, layout) = (self.status(), self.cluster.layout());
         let in_force = |(name, own): (&String, &u64)| (name.clone(), layout.set_value(name).unwrap_or(*own));
@@ -149,6 +152,18 @@ impl LocalStatus {
             };
             self.sources.iter().for_each(|source| source.describe(&mut details));
             own.details = Some(details);
+        }
+        for led in status.shards.iter_mut().filter(|shard| shard.role == "leader") {
+            let Some(contention) = self.replication.shard(led.shard_id).map(|shard| shard.contention()) else {
+                continue;
+            };
+            (led.locks, led.oldest_lock_ms) = (contention.locks, contention.oldest_lock_ms);
+            led.hot_users = contention
+                .hot_users
+                .into_iter()
+                .take(HOT_USERS_MAX)
+                .map(|(user, waits)| HotUser { user, waits })
+                .collect();
         }
         status
     }
@@ -178,6 +193,7 @@ impl LocalStatus {
             problem: String::new(),
             state_disk_bytes: sizes.disk_bytes,
             state_memory_bytes: sizes.memory_bytes,
+            ..ShardStatus::default()
         }
     }
 }

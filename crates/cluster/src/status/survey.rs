@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cirrus_proto::v1::{NodeStatus, ShardStatus, StatusResponse, StatusScope};
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
 use cirrus_replication::Replication;
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -173,6 +173,9 @@ impl Survey {
                 lag_entries: led.lag_entries.clone(),
                 lost_voters: led.lost_voters.clone(),
                 split_reason: led.split_reason.clone(),
+                locks: led.locks,
+                oldest_lock_ms: led.oldest_lock_ms,
+                hot_users: led.hot_users.clone(),
                 ..own.clone()
             },
             None => own.clone(),
@@ -251,6 +254,7 @@ impl Survey {
         };
         Observed {
             schedules,
+            has_transactions: self.own.feature_level >= feature_level::TRANSACTIONS,
             first_shard_count: self.first_shard_count,
             nodes: self.own.nodes.iter().map(|known| (known.node_id, node(known.node_id))).collect(),
             shards: self.own.shards.iter().map(|own| (own.shard_id, self.led(own.shard_id).map(shard))).collect(),

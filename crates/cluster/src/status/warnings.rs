@@ -14,11 +14,14 @@ use crate::wording::{listed, named_nodes, named_shards};
 /// A node whose system clock differs by more than this from the median of all nodes' clocks uses a corrected time.
 const CLOCK_SKEW_MAX_MS: u64 = 500;
 const LAG_ENTRIES_MAX: u64 = 10_000;
+/// A lock that is older has outlived its transaction's time, and waits for a shard that does not answer.
+const LOCK_AGE_MAX_MS: u64 = 5000;
 /// A disk that will be full sooner than this is reported.
 const DISK_FULL_IN_SECONDS_MIN: u64 = 24 * 60 * 60;
 
 pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
     let mut warnings = [of_links(status), of_shards(status, layout)].concat();
+    warnings.extend(of_locks(status));
     for node in &status.nodes {
         warnings.extend(
             [of_presence(node, status, layout), of_disk(node), of_clock(node, status), of_flags(node, status)]
@@ -142,6 +145,17 @@ fn of_shards(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
         }
     }
     warnings
+}
+
+/// Names no user, since every account may read the warnings.
+fn of_locks(status: &StatusResponse) -> Option<String> {
+    let old = || status.shards.iter().filter(|shard| shard.oldest_lock_ms > LOCK_AGE_MAX_MS);
+    let seconds = old().map(|shard| shard.oldest_lock_ms).max()? / 1000;
+    let shards = named_shards(&old().map(|shard| shard.shard_id).collect::<Vec<_>>());
+    Some(format!(
+        "a transaction has held a lock in {shards} for {seconds} s, so requests for its users wait. The lock goes once the shard of \
+         the transaction's first key answers: start the nodes that are down, and repair broken links"
+    ))
 }
 
 fn of_presence(node: &NodeStatus, status: &StatusResponse, layout: &StoredLayout) -> Option<String> {
@@ -299,6 +313,20 @@ mod tests {
             "{found}"
         );
         assert!(!found.contains("cirrus recover") && !found.contains("start it"), "{found}");
+    }
+
+    #[test]
+    fn an_old_lock_is_reported_with_its_shard_and_without_a_user() {
+        let shard = |(shard_id, oldest_lock_ms)| ShardStatus {
+            shard_id,
+            oldest_lock_ms,
+            hot_users: vec![cirrus_proto::v1::HotUser { user: "grace".into(), waits: 9 }],
+            ..Default::default()
+        };
+        let status = |ages: [(u32, u64); 2]| StatusResponse { shards: ages.map(shard).to_vec(), ..Default::default() };
+        assert_eq!(of_locks(&status([(1, 0), (2, 5000)])), None);
+        let found = of_locks(&status([(1, 40), (2, 7300)])).unwrap_or_default();
+        assert!(found.contains("in shard 2 for 7 s") && !found.contains("grace"), "{found}");
     }
 
     #[test]

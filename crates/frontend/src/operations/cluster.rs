@@ -15,7 +15,13 @@ operations! {
             if request.scope() != v1::StatusScope::Unspecified && context.share.user != 0 {
                 drop(Meter::new(front.node.evaluators(), &context.caller, &context.caller.only_user).enter(context.deadline).await?);
             }
-            Ok(front.node.surveyor().status_in(request.scope()).await)
+            let mut status = front.node.surveyor().status_in(request.scope()).await;
+            // As for usage, only those who look after the cluster learn the names of other users.
+            let names_users = status.shards.iter().any(|shard| !shard.hot_users.is_empty());
+            if names_users && !front.authorizer.allows(&context.caller, Action::Cluster, context.method) {
+                status.shards.iter_mut().for_each(|shard| shard.hot_users.clear());
+            }
+            Ok(status)
         };
     "Cluster/Verify": v1::VerifyRequest => stream v1::VerifyResponse, Need::Right(Action::Cluster),
         |front, context, request| {

@@ -127,10 +127,7 @@ async fn use_schema(client: &Client, table: &str) -> Result<()> {
 async fn split(client: &Client) -> Result<()> {
     client.raw().refresh().await?;
     let shard_count = client.raw().shard_count() + 1;
-    client
-        .admin()
-        .split_shards(SplitShardsRequest { shard_count, accept_cross_shard: true, ..Default::default() })
-        .await?;
+    client.admin().split_shards(SplitShardsRequest { shard_count, ..Default::default() }).await?;
     within(3 * SETTLE, "the split is complete", async || check_split(client, shard_count).await.map(drop)).await
 }
 

@@ -13,10 +13,9 @@ use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 pub(super) async fn run(global: &Global, args: SplitArgs) -> Outcome {
-    let (client, SplitArgs { shard, to, cancel, accept_cross_shard, options }) = (global.client().await?, args);
+    let (client, SplitArgs { shard, to, cancel, options }) = (global.client().await?, args);
     let (shard_id, shard_count) = (shard.unwrap_or(0), to.unwrap_or(0));
-    let mut request =
-        SplitShardsRequest { shard_id, shard_count, cancel, accept_cross_shard, dry_run: options.dry_run };
+    let mut request = SplitShardsRequest { shard_id, shard_count, cancel, dry_run: options.dry_run };
     if shard.is_some() {
         // With the new shard's id in it, the request splits only once, however often it has to be sent.
         let planned = client

@@ -114,7 +114,7 @@ impl Keys {
         }
     }
 
-    /// Groups the pairs by shard, and writes to all shards in parallel.
+    /// Groups the pairs by shard, so that no batch needs locks, and writes to all shards in parallel.
     async fn store_by_shard(&self, pairs: Vec<Numbered>) -> Result<Stored, ClientError> {
         let map = self.client.raw().shard_map().unwrap_or_else(|| ShardMap::even(1));
         let mut shards: BTreeMap<u32, Vec<Numbered>> = BTreeMap::new();
@@ -154,7 +154,7 @@ impl Sink<Pair> for Keys {
 
 /// Returns whether the request itself is wrong. Sending it again would not help.
 pub(super) fn is_refused(error: &ClientError) -> bool {
-    // If a batch had been stored before a split separated its keys, it would have got its reply again.
+    // Below feature level 3, a split can separate a batch's keys. If it had been stored before that, it would have got its reply again.
     let had_no_effect = !error.outcome_unknown || error.reason() == Some(Reason::CrossShard);
     had_no_effect && error.reason().is_some_and(|reason| reason.advice() == Advice::FixRequest)
 }
