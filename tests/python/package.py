@@ -73,7 +73,7 @@ def check_calls(db):
     assert db.call("check.keys", 5, keys=["{t}1", b"{t}2"]) == ["{t}1", "{t}2", 5]
     assert raises(cirrus.ProcedureFailed, "none left of shoes", db.call, "check.sell", "shoes").procedure_reason == "SOLD_OUT"
     raises(cirrus.NotFound, "FUNCTION_NOT_FOUND", db.call, "check.none", "k")
-    raises(cirrus.CirrusError, "CROSS_SHARD", db.call, "check.keys", 5, keys=["a", "b", "c", "d"])
+    assert db.call("check.keys", 5, keys=["foo", "bar"]) == ["foo", "bar", 5]
     raises(cirrus.CirrusError, "LIBRARY_INVALID", db.upload, "check", "function (")
 
 

@@ -175,13 +175,11 @@ async fn a_retry_does_not_run_again_in_a_cluster_of_another_kind() -> TestResult
             let (new, kind) = (start(shards, secure, encrypted).await?, (was_secure, shards, secure, encrypted));
             new.command_line().succeeds(&["restore", &url]).await?;
             assert_eq!(count_both(&new, 1).await?, expected, "{kind:?}");
-            assert_eq!(count_both(&new, 2).await?, (shards == 2).then_some(Reason::CrossShard), "{kind:?}");
+            assert_eq!(count_both(&new, 2).await?, None, "{kind:?}");
             assert_eq!(count_both(&new, 1).await?, expected, "{kind:?}");
-            assert_eq!(
-                new.client(true).await?.get("foo").await?.unwrap_or_default(),
-                if shards == 2 { "1" } else { "2" },
-                "{kind:?}"
-            );
+            for key in ["foo", "bar"] {
+                assert_eq!(new.client(true).await?.get(key).await?.unwrap_or_default(), "2", "{kind:?}");
+            }
         }
     }
     Ok(())

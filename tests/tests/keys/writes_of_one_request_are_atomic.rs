@@ -1,13 +1,13 @@
-//! A batch or a transaction is atomic, and can change only one shard.
+//! A batch or a transaction is atomic, in one shard or in several.
 #![allow(clippy::unwrap_used)]
 
+use cirrus_proto::Reason;
 use cirrus_proto::v1::compare::{Operator, Target};
 use cirrus_proto::v1::write_condition::Kind;
 use cirrus_proto::v1::{
     BatchRequest, Compare, DeleteRequest, GetRequest, IncrementRequest, PutRequest, TransactOperation, TransactRequest,
     WriteCondition, WriteOperation, transact_operation, transact_result, write_operation, write_result,
 };
-use cirrus_proto::{Failure, Reason};
 use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::node_client::reason;
 use cirrus_tests::outcome::TestResult;
@@ -85,7 +85,7 @@ async fn a_batch_is_all_or_nothing() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_request_stays_in_one_shard() -> TestResult {
+async fn any_node_serves_a_request_with_keys_of_two_shards() -> TestResult {
     let cluster = TestCluster::three_nodes().await?;
     let status = cluster.status().await?;
     let (here, there) = (&keys_of_shard(&status, 1, "k", 1)[0], &keys_of_shard(&status, 2, "k", 1)[0]);
@@ -103,12 +103,12 @@ async fn one_request_stays_in_one_shard() -> TestResult {
         ..TransactRequest::default()
     };
     for node in cluster.all_nodes()? {
-        let refused = node.key_value.clone().batch(across.clone()).await.unwrap_err();
-        assert_eq!((refused.code(), reason(&refused)), (Code::InvalidArgument, Some(Reason::CrossShard)));
-        assert!(!Failure::from_status(&refused).unwrap().message.is_empty());
-        let refused = node.key_value.clone().transact(transaction.clone()).await.unwrap_err();
-        assert_eq!(reason(&refused), Some(Reason::CrossShard));
-        assert_eq!((node.value(here).await?, node.value(there).await?), (None, None));
+        node.key_value.clone().batch(across.clone()).await?;
+        assert_eq!((node.value(here).await?, node.delete(there).await?), (Some(b"x".to_vec()), true));
+        assert!(!node.key_value.clone().transact(transaction.clone()).await?.into_inner().succeeded);
+        assert_eq!((node.delete(here).await?, node.value(there).await?), (true, None));
+        assert!(node.key_value.clone().transact(transaction.clone()).await?.into_inner().succeeded);
+        assert!(node.delete(there).await?);
     }
     Ok(())
 }

@@ -97,10 +97,7 @@ async fn and_leaves_the_log_as_it_is() -> TestResult {
         assert_eq!(reason(&cheated), Some(Reason::ReadOnly), "{cheated:?}");
         let not_read = call(node, request("move", &[1.into()], ReadConsistency::Stale)).await.unwrap_err();
         assert_eq!(reason(&not_read), Some(Reason::NotReadOnly), "{not_read:?}");
-        // A call is refused before it runs if its keys are in different shards, or an argument is invalid.
-        let elsewhere = CallRequest { more_keys: vec!["{b}".into()], ..request("sum", &[], ReadConsistency::Stale) };
-        let elsewhere = call(node, elsewhere).await.unwrap_err();
-        assert_eq!(reason(&elsewhere), Some(Reason::CrossShard), "{elsewhere:?}");
+        // A call is refused before it runs if an argument is invalid.
         let refused = call(node, request("sum", &[1.into(), LuaValue::default()], ReadConsistency::Stale)).await;
         assert_eq!(reason(&refused.unwrap_err()), Some(Reason::InvalidField));
     }

@@ -224,12 +224,6 @@ async fn schedules_outlive_their_nodes_and_a_name_may_come_back() -> TestResult 
     let unbounded = ScheduleProcedureRequest { every_ms: 99, ..request.clone() };
     let refused = node.procedures.clone().schedule_procedure(unbounded).await.unwrap_err();
     assert_eq!(reason(&refused), Some(Reason::InvalidField), "{refused:?}");
-    let status = cluster.status().await?;
-    let elsewhere = [1, 2].map(|shard_id| keys_of_shard(&status, shard_id, "key", 1).remove(0));
-    let more_keys = elsewhere.into_iter().map(Into::into).collect();
-    let scattered = ScheduleProcedureRequest { more_keys, ..request.clone() };
-    let refused = node.procedures.clone().schedule_procedure(scattered).await.unwrap_err();
-    assert_eq!(reason(&refused), Some(Reason::CrossShard), "{refused:?}");
     let in_use = client.admin().delete_library("ticks", 0).await.unwrap_err();
     assert_eq!(in_use.reason_name(), "LIBRARY_IN_USE");
 

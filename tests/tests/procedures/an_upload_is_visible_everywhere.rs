@@ -85,7 +85,7 @@ async fn a_call_that_fails_leaves_no_effect() -> TestResult {
     let source = r#"
         function fails(key) kv.put(key, "written"); error("on purpose") end
         function nothing(key) kv.put(key, "written"); return nil end
-        function elsewhere(key, other) kv.put(key, "written"); kv.put(other, "written"); return "done" end
+        function elsewhere(key, other) kv.put(key, "written"); kv.put(other, "written"); error("on purpose") end
         function works(key) kv.put(key, "written"); return kv.get(key) end
     "#;
     node.upload("effects", source).await?;
@@ -101,7 +101,7 @@ async fn a_call_that_fails_leaves_no_effect() -> TestResult {
         assert_eq!(node.value(here).await?, None, "{procedure} left its write behind");
     }
     let across = node.call("effects.elsewhere", here, &[there]).await.unwrap_err();
-    assert!(matches!(reason(&across), Some(Reason::CrossShard | Reason::ProcedureFailed)), "{across:?}");
+    assert_eq!(reason(&across), Some(Reason::ProcedureFailed), "{across:?}");
     assert_eq!((node.value(here).await?, node.value(there).await?), (None, None));
     assert_eq!(node.call("effects.works", here, &[]).await?, b"written");
     assert_eq!(node.value(here).await?, Some(b"written".to_vec()));

@@ -50,6 +50,7 @@ function fail(key, how)
         sql.query('bank', 'WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT max(x) FROM n')
     elseif how == 'elsewhere' then
         sql.exec({dbname = 'bank', user = 'ELSEWHERE'}, 'CREATE TABLE t (x)')
+        error('after a change in another shard')
     end
 end
 
@@ -143,7 +144,7 @@ async fn or_leaves_both_as_they_were() -> TestResult {
             ("nothing", Reason::ProcedureReturnedNothing),
             ("statement", Reason::SqlInvalid),
             ("time", Reason::CallTimeout),
-            ("elsewhere", Reason::CrossShard),
+            ("elsewhere", Reason::ProcedureFailed),
         ] {
             let failed = node.call("bank.fail", &user, &[how]).await.unwrap_err();
             assert_eq!(reason(&failed), Some(expected), "{how}: {failed:?}");
@@ -179,9 +180,10 @@ async fn or_leaves_both_as_they_were() -> TestResult {
         assert_eq!(failure.reason, Reason::SqlInvalid);
         assert_eq!((&*failure.metadata["operation"], &*failure.metadata["statement"]), ("3", "1"));
         let mut across = transfer_batch(&user, 7);
-        across.push(sql(&elsewhere, vec![statement("SELECT 1", [])]));
+        // No failed call has left its table.
+        across.push(sql(&elsewhere, vec![statement("SELECT x FROM t", [])]));
         let failed = batch(across).await.unwrap_err();
-        assert_eq!(reason(&failed), Some(Reason::CrossShard), "{failed:?}");
+        assert_eq!(reason(&failed), Some(Reason::SqlInvalid), "{failed:?}");
         for (broken, expected) in [
             (sql(&user, vec![]), Reason::InvalidField),
             (sql("", vec![statement("SELECT 1", [])]), Reason::InvalidField),

@@ -159,8 +159,8 @@ async fn hostile_requests_get_a_clear_error_and_the_node_goes_on() {
         let put = write_operation::Operation::Put(put(key, "v"));
         WriteOperation { operation: Some(put) }
     };
-    let batch = BatchRequest { operations: vec![operation("foo"), operation("bar")], request_id: None };
-    assert_eq!(reason(&key_value.batch(batch).await.unwrap_err()), Reason::CrossShard);
+    let batch = BatchRequest { operations: vec![operation("foo"), operation("")], request_id: None };
+    assert_eq!(reason(&key_value.batch(batch).await.unwrap_err()), Reason::KeyEmpty);
 
     key_value.put(put("text", "seven")).await.unwrap();
     let increment = IncrementRequest { key: "text".into(), delta: 1, ..IncrementRequest::default() };

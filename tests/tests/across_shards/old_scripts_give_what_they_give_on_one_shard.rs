@@ -1,0 +1,113 @@
+//! Scripts that were written for one machine, in the style of Tokyo Tyrant's examples and LightCloud's, need not know about shards.
+
+use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::node_client::call_request;
+use cirrus_tests::outcome::TestResult;
+
+use super::setup::outcome;
+
+const QUEUE: &str = include_str!("../../pages/queue.lua");
+
+/// An inverted index, with a key for each word, as in `usherette.lua`.
+const INDEX: &str = r#"
+function add(id, text)
+    for word in text:gmatch("%S+") do _putcat(word, _pack("w", tonumber(id))) end
+    return "ok"
+end
+function search(phrase)
+    local found
+    for word in phrase:gmatch("%S+") do
+        local ids = _unpack("w*", _get(word) or "")
+        found = found and _isect(found, ids) or ids
+    end
+    table.sort(found)
+    return table.concat(found, ",")
+end"#;
+
+/// The key has the list's limit in front, as LightCloud's clients send it.
+const LISTS: &str = r#"
+function list_add(key, values)
+    local limit, name = key:match("^(%d+)|(.*)")
+    local list = _split((_get(name) or "") .. values, "~")
+    table.remove(list)
+    while #list > tonumber(limit) do table.remove(list, 1) end
+    _put(name, table.concat(list, "~") .. "~")
+    return _get(name)
+end"#;
+
+/// The functions for the whole database, as in `senatus.lua`.
+const WHOLE: &str = r#"
+function fill(key, count)
+    for number = 1, tonumber(count) do _put(key .. number, "v" .. number) end
+    return _rnum()
+end
+function rnum() return _rnum() end
+function size() return _size() end
+function fwmkeys(prefix, max) return table.concat(_fwmkeys(prefix, tonumber(max)), " ") end
+function iterate()
+    local keys = {}
+    _iterinit()
+    for key in function() return _iternext() end do table.insert(keys, key) end
+    return #keys .. " " .. keys[1] .. " " .. keys[#keys]
+end
+function find(pattern)
+    local found = ""
+    _foreach(function(key, value)
+        if key:match(pattern) then found = found .. key .. "=" .. value .. ";" end
+        return true
+    end)
+    return found
+end
+function lengths()
+    local counts = ""
+    _mapreduce(function(key, value, emit) emit(#key, 1) return true end,
+        function(length, ones) counts = counts .. length .. ":" .. #ones .. ";" return true end)
+    return counts
+end
+function getlist(key, others) return table.concat(_misc("getlist", _split(others, " ")), " ") end
+function vanish() return _vanish() and _rnum() end"#;
+
+/// Procedure, key, argument and result.
+const CALLS: &[(&str, &str, &str, &str)] = &[
+    ("queue.enqueue", "jobs", "one", "ok"),
+    ("queue.enqueue", "jobs", "two", "ok"),
+    ("queue.enqueue", "jobs", "three", "ok"),
+    ("queue.queuesize", "jobs", "", "3"),
+    ("queue.dequeue", "jobs", "2", "one\ntwo"),
+    ("queue.queuesize", "jobs", "", "1"),
+    ("index.add", "1", "the quick brown fox", "ok"),
+    ("index.add", "2", "the lazy dog and a fox", "ok"),
+    ("index.search", "the fox", "", "1,2"),
+    ("index.search", "lazy fox", "", "2"),
+    ("lists.list_add", "3|ll_hello", "a~b~", "a~b~"),
+    ("lists.list_add", "300|ll_hello", "c~d~", "a~b~c~d~"),
+    ("lists.list_add", "3|ll_hello", "e~", "c~d~e~"),
+    ("whole.rnum", "any", "", "11"),
+    ("whole.vanish", "any", "", "0"),
+    ("whole.fill", "k", "120", "120"),
+    ("whole.size", "any", "", "744"),
+    ("whole.fwmkeys", "k1", "4", "k1 k10 k100 k101"),
+    ("whole.iterate", "any", "", "120 k1 k99"),
+    ("whole.find", "^k.7$", "", "k17=v17;k27=v27;k37=v37;k47=v47;k57=v57;k67=v67;k77=v77;k87=v87;k97=v97;"),
+    ("whole.lengths", "any", "", "2:9;3:90;4:21;"),
+    ("whole.getlist", "any", "k1 none k2", "k1 v1 k2 v2"),
+];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn on_eight_shards() -> TestResult {
+    let mut contents = Vec::new();
+    for shards in [1, 8] {
+        let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards, ..Default::default() }).await?;
+        let client = cluster.client(true).await?;
+        for (name, source) in [("queue", QUEUE), ("index", INDEX), ("lists", LISTS), ("whole", WHOLE)] {
+            client.admin().upload_library(name, source).await?;
+        }
+        for (procedure, key, argument, expected) in CALLS {
+            let found = outcome(&client, call_request(procedure, key, &[argument])).await;
+            assert_eq!(found, *expected, "{procedure}({key}, {argument}) on {shards} shards");
+        }
+        contents.push(cluster.contents().await?);
+    }
+    assert_eq!(contents[0], contents[1]);
+    Ok(())
+}
