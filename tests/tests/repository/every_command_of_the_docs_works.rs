@@ -62,6 +62,7 @@ const SQL: Page = Page {
     untyped: &["scripts/sqllogictest"],
     varying: &[],
 };
+const TRANSACTIONS: Page = Page { name: "docs/transactions.md", nodes: 1, shards: 8, untyped: &[], varying: &[] };
 const HTTP: Page = Page { name: "docs/http.md", nodes: 1, shards: 8, untyped: &[], varying: &[] };
 const PYTHON: Page = Page {
     name: "docs/python.md",
@@ -81,7 +82,7 @@ const FROM_LIGHTCLOUD: Page = Page {
     untyped: &["tcrmgr copy"],
     varying: &["cirrus import tokyo-cabinet"],
 };
-const FROM_TOKYO_TYRANT: Page = Page { name: "docs/from-tokyo-tyrant.md", shards: 1, ..FROM_LIGHTCLOUD };
+const FROM_TOKYO_TYRANT: Page = Page { name: "docs/from-tokyo-tyrant.md", ..FROM_LIGHTCLOUD };
 const FROM_SPHIVEDB: Page = Page { name: "docs/from-sphivedb.md", nodes: 1, shards: 8, untyped: &[], varying: &[] };
 const OPERATIONS: Page = Page {
     name: "docs/operations.md",
@@ -128,7 +129,7 @@ const CONTAINERS: Page = Page {
     varying: &[],
 };
 
-const PAGES: [Page; 17] = [
+const PAGES: [Page; 18] = [
     CONTAINERS,
     SECURITY,
     BACKUPS,
@@ -139,6 +140,7 @@ const PAGES: [Page; 17] = [
     PROCEDURES,
     LUA_REFERENCE,
     SQL,
+    TRANSACTIONS,
     HTTP,
     PYTHON,
     IMPORT,
@@ -268,6 +270,12 @@ async fn in_the_lua_reference() -> TestResult {
 async fn about_sql_and_http() -> TestResult {
     SQL.type_all().await?;
     HTTP.type_all().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn about_transactions() -> TestResult {
+    TRANSACTIONS.type_all().await?;
     Ok(())
 }
 
