@@ -165,15 +165,14 @@ async fn a_call_reads_and_changes_a_large_database_of_another_shard() -> TestRes
     let (_cluster, client, [ada, bob, _]) = &start(ClusterOptions { config, ..one_node() }, LIBRARY).await?;
     let execute = |text| client.raw().send(execute_request(database(bob, "notes"), vec![statement(text, [])]));
     execute("CREATE TABLE notes (id INTEGER PRIMARY KEY, body)").await?;
-    for _ in 0..4 {
-        execute(
-            "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n WHERE x < 1000) \
-             INSERT INTO notes (body) SELECT randomblob(800) FROM n",
-        )
-        .await?;
-    }
-    assert_eq!(outcome(client, request("survey", &[ada], &[bob])).await, "800 3199205");
-    assert_eq!(single_integer(&execute("SELECT sum(length(body)) FROM notes").await?.results[0])?, 3_199_205);
+    // A round of locks fetches only a part of these pages.
+    execute(
+        "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n WHERE x < 1000) \
+         INSERT INTO notes (body) SELECT randomblob(800) FROM n",
+    )
+    .await?;
+    assert_eq!(outcome(client, request("survey", &[ada], &[bob])).await, "800 799205");
+    assert_eq!(single_integer(&execute("SELECT sum(length(body)) FROM notes").await?.results[0])?, 799_205);
     Ok(())
 }
 

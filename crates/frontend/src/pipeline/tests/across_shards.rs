@@ -5,11 +5,14 @@ use futures::FutureExt as _;
 
 use super::*;
 
+/// Ends a request, with this reason if it fails.
+type Ending = tokio::sync::oneshot::Sender<Option<Reason>>;
+
 /// A pipeline whose requests run until the test ends them. Each is known by its first key.
 struct Stage {
     world: Arc<World>,
     client: Client,
-    begun: Arc<Mutex<Vec<(String, tokio::sync::oneshot::Sender<Option<Reason>>)>>>,
+    begun: Arc<Mutex<Vec<(String, Ending)>>>,
     answers: HashMap<u64, Response>,
 }
 
