@@ -44,5 +44,5 @@ pub mod tier;
 pub mod wait;
 
 pub use databases::{random_database, sql, sql_logic};
-pub use load::{checker, history, steady_load, workload, writers};
+pub use load::{checker, history, post, steady_load, workload, writers};
 pub use programs::{command_line, pages, python};

@@ -209,6 +209,24 @@ impl Policy {
         self.by_roles(roles, &[], action, resource, Variables { own: None, of_call: users })
     }
 
+    /// Decides whether a running procedure may have a handler called, by a timer or a message. `users` are those of the call's keys.
+    ///
+    /// The library's own functions need no rule for these users. Anything else would reach further than the call itself does.
+    pub fn decide_for_handler(&self, library: &str, users: &[&[u8]], procedure: &str, key: &[u8]) -> Decision<'_> {
+        let (resource, variables) =
+            (Resource::Call { procedure, key, read_only: false }, Variables { own: None, of_call: users });
+        let roles = self.stored.libraries.get(library).map_or(&[][..], |library| &library.roles);
+        let is_own =
+            procedure.split('.').next() == Some(library) && resource.user().is_some_and(|user| users.contains(&user));
+        match self.by_roles(roles, &[], Action::Call, &resource, variables) {
+            decision if !decision.role.is_empty() => decision,
+            _ if is_own => Decision::because(true, "the handler is the library's own, for a user of the call"),
+            _ => {
+                Decision::because(false, "for another user or library, it needs a role with \"allow call procedure=…\"")
+            }
+        }
+    }
+
     fn by_roles<'p>(
         &'p self,
         roles: &'p [String],

@@ -30,6 +30,7 @@ pub(crate) use kubernetes::{BackupOptions, KubernetesCommand};
 
 pub(crate) use procedures::{
     Author, CallArguments, DeployArguments, LibraryName, LogsArgs, ProcedureCommand, ScheduleArguments, TestArguments,
+    TimerArguments, TimerVerb,
 };
 pub(crate) use security::{
     AccountCommand, AuditCommand, AuthCommand, CertCommand, KeyCommand, NodeCommand, QuotaCommand, RoleCommand,

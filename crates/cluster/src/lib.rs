@@ -8,6 +8,7 @@
 //! membership/     Membership, Registrar            placement/           Placement, Planner, Reconciler, LayoutEditor
 //! status/         LocalStatus, Surveyor            verification         Verifier
 //! definitions/    Definitions, ScheduleRunner      databases/, calls/   Databases, Calls
+//! timers/         Timers, TimerRunner
 //! replicas/       ReplicaReader, the sweeps        catalog_watcher      CatalogWatcher
 //! routing/        Router                           planning/            pure functions that choose moves and splits
 //! view            ClusterView                      peers, identity      PeerClient, IdentityFile
@@ -41,6 +42,7 @@ mod replicas;
 mod routing;
 mod status;
 mod tasks;
+mod timers;
 mod trace_context;
 mod verification;
 mod view;
@@ -80,5 +82,7 @@ pub use status::metrics::StatusMetrics;
 pub use status::survey::{Survey, Surveyor};
 pub use status::{LocalStatus, ReportedConfig};
 pub use tasks::{Cadence, Next, Task, Tasks, log_failure};
+pub use timers::Timers;
+pub use timers::runner::TimerRunner;
 pub use verification::Verifier;
 pub use view::{ClusterInfo, ClusterView};

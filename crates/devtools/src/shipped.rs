@@ -1,13 +1,12 @@
 //! The libraries that come with Cirrus. To use one, upload it under its name, like any other library.
 
 /// The names of these libraries.
-pub const NAMES: [&str; 2] = ["lightcloud", "outbox"];
+pub const NAMES: [&str; 1] = ["lightcloud"];
 
 /// Returns a library's source.
 pub fn source(name: &str) -> Option<&'static str> {
     match name {
         "lightcloud" => Some(cirrus_tyrant::LIGHTCLOUD),
-        "outbox" => Some(include_str!("outbox.luau")),
         _ => None,
     }
 }
@@ -30,7 +29,7 @@ mod tests {
         }
         assert_eq!(source("nothing"), None);
 
-        let test = b"function test() call('lightcloud.get', 'k') call('outbox.first', 'k', 'id') end";
+        let test = b"function test() call('lightcloud.get', 'k') end";
         let mut settings = TestSettings::default();
         settings.limits.call_cpu_ms = 30_000;
         let (file, linker) = (TestFile { name: "test.lua", source: test }, Linker::new(&sources, &settings.limits));

@@ -103,6 +103,17 @@ declare sql: {
     blob: (bytes: Text) -> buffer,
 }
 
+--- Timers of the call's user. They are stored with the call's other writes.
+declare timer: {
+    --- Calls `procedure(key, value, name)` once, at this time in milliseconds since 1970. Replaces a timer with the same name.
+    set: (name: Text, at_ms: number, procedure: string, value: any?) -> (),
+    --- Deletes a timer. Returns whether there was one.
+    cancel: (name: Text) -> boolean,
+}
+
+--- Calls `procedure(key, value, sender)` once, after this call has succeeded. The procedure must be declared `@on message`.
+declare function send(key: Text, procedure: string, value: any?): ()
+
 --- Returns the shard's time in milliseconds since 1970. It never goes backwards.
 declare function now(): number
 

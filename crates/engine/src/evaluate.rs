@@ -2,13 +2,13 @@
 
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Reply, reply};
+use cirrus_proto::internal::v1::{Command, Reply, SweepOutcome, reply};
 use cirrus_proto::v1::{SqlExecuteRequest, SqlExecuteResponse};
 
 use crate::commands::batch::evaluate_batch;
 use crate::commands::{single_key, transact};
 use crate::transactions::commits;
-use crate::{Transaction, archiving, split, sweep};
+use crate::{Transaction, archiving, split, sweep, timers};
 
 /// Runs a key-value command, or a sweep, which removes expired data. Adds the command's writes to the transaction, and returns its reply.
 /// If the command fails, the transaction stays as it was. Procedure calls, SQL, batches with SQL and catalog commands are evaluated
@@ -37,6 +37,12 @@ fn run(command: &Command, tx: &mut Transaction<'_>) -> Result<reply::Kind, Failu
         Some(Kind::Batch(request)) => reply::Kind::Batch(evaluate_batch(request, tx, &mut no_sql)?),
         Some(Kind::Transact(request)) => reply::Kind::Transact(transact::transact(request, tx)?),
         Some(Kind::SweepExpired(request)) => reply::Kind::Sweep(sweep::sweep(request, tx)?),
+        Some(Kind::AdvanceTimers(_)) => reply::Kind::Done(timers::advance(tx)?),
+        Some(Kind::ChangeTimers(command)) => {
+            let changed =
+                command.request.as_ref().map_or(Ok(0), |request| timers::change(tx, &command.user, request))?;
+            reply::Kind::Sweep(SweepOutcome { removed: changed, more: false })
+        }
         Some(Kind::SplitShard(request)) => reply::Kind::Done(split::split(request, tx)?),
         Some(Kind::NoteArchive(request)) => reply::Kind::Done(archiving::note(request, tx)?),
         Some(Kind::Resolve(request)) => reply::Kind::Resolution(commits::resolve(request, tx)?),
@@ -53,6 +59,7 @@ fn run(command: &Command, tx: &mut Transaction<'_>) -> Result<reply::Kind, Failu
             | Kind::ScheduleProcedure(_)
             | Kind::DeleteSchedule(_)
             | Kind::RunSchedule(_)
+            | Kind::RunTimer(_)
             | Kind::SetLibraryLimits(_)
             | Kind::SqlExecute(_)
             | Kind::SqlRemove(_)

@@ -21,7 +21,7 @@
 //! - Every written value gets the shard's next revision as its version, so no two writes to a key have the same version. That also holds
 //!   for writes that a restore or a recovery has lost ([`revisions`]), and for those of other shards' [`transactions`].
 //! - A request with an id takes effect at most once while the client's session is kept ([`sessions`]).
-//! - Each scheduled call runs at most once ([`schedules`]).
+//! - Each scheduled call runs at most once ([`schedules`]), and so does each timer and each message ([`timers`]).
 //! - The effects from [`Transaction::finish`] do not store the head, which is the shard's clock and counters. The proposer adds
 //!   [`ShardHead::effect`] once to each proposal.
 //!
@@ -47,6 +47,7 @@ pub mod split;
 mod state;
 mod sweep;
 pub mod tables;
+pub mod timers;
 pub mod transactions;
 mod validate;
 

@@ -54,6 +54,7 @@ pub fn describe_query(query: &Query) -> QueryDescription<'_> {
             let dbname = list.request.as_ref().and_then(|request| request.dbname.as_deref());
             (Scope::Slots(list.slots), Right::ListDatabases(dbname), Source::Databases)
         }
+        Some(Kind::Timers(request)) => (Scope::Slots(request.slots), INTERNAL, Source::State),
         Some(Kind::ScheduleProgress(request)) => (Scope::Slots(request.slots), INTERNAL, Source::State),
         Some(
             Kind::ListLibraries(_)

@@ -5,6 +5,7 @@ mod guarded;
 mod participant;
 mod restores;
 mod scheduled;
+mod timers;
 mod yielding;
 
 use std::borrow::Cow;
@@ -101,6 +102,7 @@ impl ShardEvaluator {
                 return Ok(Evaluated { procedure, ..evaluated(reply::Kind::Released(released)) });
             }
             Kind::RunSchedule(request) => return self.run_schedule(request, transaction, thread),
+            Kind::RunTimer(request) => return timers::run(self, request, transaction, thread),
             Kind::SweepLeftovers(_) => reply::Kind::Sweep(split::sweep_leftovers(transaction)?),
             Kind::SweepPages(_) => reply::Kind::Sweep(cirrus_sql::sweep_page_sets(transaction)?),
             Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
@@ -119,6 +121,8 @@ impl ShardEvaluator {
             | Kind::Batch(_)
             | Kind::Transact(_)
             | Kind::SweepExpired(_)
+            | Kind::AdvanceTimers(_)
+            | Kind::ChangeTimers(_)
             | Kind::SplitShard(_)
             | Kind::Resolve(_)
             | Kind::ForgetCommit(_)

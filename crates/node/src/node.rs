@@ -7,7 +7,7 @@ use cirrus_cluster::{
     Calls, CatalogWatcher, ClusterView, Databases, Definitions, ExpirySweep, ForwardedCommands, HealthSource,
     LayoutEditor, LeftoverSweep, LocalStatus, Membership, PeerClient, Placement, Planner, Reconciler, Reconciliation,
     Recovery, RecoveryPeers, Registrar, ReplicaCreator, ReplicaReader, ReplicaRemoval, RestoreLock, Router,
-    ScheduleRunner, SplitReasons, StatusMetrics, Surveyor, Tasks, Trends, Verifier,
+    ScheduleRunner, SplitReasons, StatusMetrics, Surveyor, Tasks, TimerRunner, Timers, Trends, Verifier,
 };
 use cirrus_evaluator::Evaluators;
 use cirrus_history::{Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, UserRestore};
@@ -30,6 +30,7 @@ pub struct ClusterNode {
     databases: Arc<Databases>,
     definitions: Arc<Definitions>,
     calls: Arc<Calls>,
+    timers: Arc<Timers>,
     status: Arc<LocalStatus>,
     surveyor: Arc<Surveyor>,
     verifier: Arc<Verifier>,
@@ -72,6 +73,7 @@ impl ClusterNode {
         let databases = Databases::new(&cluster, &router);
         let definitions = Definitions::new(&cluster, &router, &evaluators, &databases);
         let calls = Calls::new(&cluster, &router, &evaluators, &peers);
+        let timers = Timers::new(&cluster, &router);
         let serving = Tasks::default();
         Coordinator::start(&cluster, &router, &replication, &serving);
 
@@ -127,6 +129,7 @@ impl ClusterNode {
         tasks.start(Resolver::new(&router, &replication));
         tasks.start(StatusMetrics::new(&cluster, &router, &replication));
         tasks.start(ScheduleRunner::new(&cluster, &router, &replication));
+        tasks.start(TimerRunner::new(&cluster, &router, &replication));
         tasks.start(BackupSupervisor::new(&cluster, &router, &reader, &archivers, &backups));
         tasks.spawn("cleaning up after calls and queries", evaluators.clone().evict_periodically());
         Ok(Arc::new(ClusterNode {
@@ -138,6 +141,7 @@ impl ClusterNode {
             databases,
             definitions,
             calls,
+            timers,
             status,
             surveyor,
             verifier,
@@ -226,6 +230,12 @@ impl ClusterNode {
     #[inline]
     pub fn calls(&self) -> &Arc<Calls> {
         &self.calls
+    }
+
+    /// Returns the part that lists, retries and drops timers and messages.
+    #[inline]
+    pub fn timers(&self) -> &Arc<Timers> {
+        &self.timers
     }
 
     /// Returns the node's own status and readiness.

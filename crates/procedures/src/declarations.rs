@@ -15,7 +15,7 @@
 //! parsed, so such lines inside a multi-line string count as well.
 
 use cirrus_proto::Failure;
-use cirrus_proto::v1::{ParameterType, ProcedureDeclaration, ProcedureParameter};
+use cirrus_proto::v1::{ParameterType, ProcedureDeclaration, ProcedureParameter, Trigger};
 
 use crate::errors::library_invalid;
 use crate::library::is_export_name;
@@ -78,6 +78,9 @@ fn declaration(
 ) -> Result<Option<ProcedureDeclaration>, Failure> {
     let mut declaration = ProcedureDeclaration::default();
     let line_of = |wanted| block.iter().find(|(_, text)| tag(text).is_some_and(|(tag, _)| tag == wanted));
+    if let Some((line, _)) = line_of("on").filter(|_| line_of("procedure").is_none()) {
+        return Err(invalid(library, *line, "@on needs @procedure NAME in the same comment"));
+    }
     if line_of("procedure").is_none() {
         // Other tools use tags such as @param too, but only Cirrus has @reach.
         let alone =
@@ -101,6 +104,8 @@ fn declaration(
             "read_only" if rest.is_empty() => declaration.read_only = true,
             "reach" if rest == "cluster" => declaration.reaches_cluster = true,
             "reach" if rest == "shard" => declaration.reaches_shard = true,
+            "on" if rest == "timer" => declaration.set_trigger(Trigger::Timer),
+            "on" if rest == "message" => declaration.set_trigger(Trigger::Message),
             "key" => declaration.keys.push(name(rest.split_whitespace().next().unwrap_or("")).map_err(refused)?),
             "param" => {
                 let parameter = parameter(rest).map_err(|problem| refused(&problem))?;
@@ -111,13 +116,16 @@ fn declaration(
             "limit" => limit(rest, &mut declaration).map_err(refused)?,
             _ => {
                 return Err(refused(
-                    "unknown tag; there are @procedure NAME, @read_only, @reach cluster, @reach shard, @key NAME, @param NAME TYPE, @return TYPE, @limit NAME VALUE",
+                    "unknown tag; there are @procedure NAME, @read_only, @reach cluster, @reach shard, @on timer, @on message, @key NAME, @param NAME TYPE, @return TYPE, @limit NAME VALUE",
                 ));
             }
         }
         if declaration.parameters.len() > PARAMETERS_MAX || declaration.keys.len() > PARAMETERS_MAX {
             return Err(refused(&format!("more than {PARAMETERS_MAX} parameters or keys")));
         }
+    }
+    if let Some((line, _)) = line_of("on").filter(|_| declaration.keys.len() > 1) {
+        return Err(invalid(library, *line, "a handler gets only one key"));
     }
     declaration.description = description.join("\n").trim().to_owned();
     if declaration.description.len() > DESCRIPTION_BYTES_MAX {
@@ -243,6 +251,7 @@ function read() end
             cpu_ms: 10,
             memory_bytes: 1 << 20,
             result_bytes: 10,
+            trigger: Trigger::Unspecified.into(),
         };
         assert_eq!(declared, [read, reserve]);
     }
@@ -254,6 +263,9 @@ function read() end
             ("---@procedure read\n---@procedure reserve", "lib:2: a second @procedure in one comment"),
             ("---@procedure read\n\n---@procedure read", "lib:3: read is declared twice"),
             ("\n---@reach shard", "lib:2: @reach needs @procedure"),
+            ("\n---@on message", "lib:2: @on needs @procedure"),
+            ("---@procedure read\n---@on mesage", "lib:2: unknown tag"),
+            ("---@procedure read\n---@on timer\n---@key a\n---@key b", "lib:2: a handler gets only one key"),
             ("---@procedure read\n---@readonly", "lib:2: unknown tag"),
             ("---@procedure read\n---@param x int", "lib:2: @param NAME TYPE: the type is one of any, boolean,"),
             ("---@procedure read\n---@param", "lib:2: @param NAME TYPE"),

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_proto::v1::{LuaValue, ProcedureDeclaration};
 
+use crate::handlers::Handlers;
 use crate::library::LibrarySource;
 use crate::trace::Trace;
 
@@ -27,6 +28,8 @@ pub struct Invocation<'a> {
     pub arguments: Arguments<'a>,
     /// Whether to return a [`CallResult::Value`], which may also be nil or false. Otherwise, a call that returns nil or false fails.
     pub typed_result: bool,
+    /// If set, the call can set timers and send messages.
+    pub handlers: Option<&'a dyn Handlers>,
     /// If set, records the call's operations.
     pub trace: Option<&'a Trace>,
     /// Whether the call's writes will be discarded. If so, changes to the extension's state are undone, too.

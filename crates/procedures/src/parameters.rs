@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use cirrus_engine::parse_integer;
 use cirrus_proto::v1::lua_value::Kind;
-use cirrus_proto::v1::{LuaValue, ParameterType, ProcedureDeclaration, ProcedureParameter};
+use cirrus_proto::v1::{LuaValue, ParameterType, ProcedureDeclaration, ProcedureParameter, Trigger};
 use cirrus_proto::{Failure, counted};
 
 use crate::declarations::REST;
@@ -104,7 +104,9 @@ pub(crate) fn check<'a>(
 
 fn check_count(declaration: &ProcedureDeclaration, count: usize, arguments: Arguments<'_>) -> Result<(), Failure> {
     let ProcedureDeclaration { name, parameters, .. } = declaration;
-    let has_rest = parameters.last().is_some_and(|last| last.name == REST);
+    // A handler gets all its arguments, whether it declares them or not.
+    let has_rest =
+        parameters.last().is_some_and(|last| last.name == REST) || declaration.trigger() != Trigger::Unspecified;
     let least = parameters.iter().filter(|parameter| !parameter.optional && parameter.name != REST).count();
     let most = parameters.len();
     if count >= least && (has_rest || count <= most) {

@@ -14,6 +14,7 @@ use mlua::{Function, Value};
 use crate::api::Access;
 use crate::api::extension::{Extension, ExtensionState};
 use crate::api::sql::Sql;
+use crate::api::timers::Timers;
 use crate::call_log::{CallLog, LogSink};
 use crate::control::CallControl;
 use crate::databases::SqlDatabases;
@@ -199,6 +200,8 @@ impl Runtime {
         let mut access = Access::new(transaction, scope, budget, log, trace, self.extension, &mut *self.state);
         access.platform = self.platform.clone();
         access.memory_bytes = limits.call_memory_bytes;
+        access.timers =
+            invocation.handlers.map(|handlers| Timers { handlers, context: machine.context(), key: invocation.key });
         if let Some(databases) = databases {
             let others_wait = invocation.patience.is_some();
             access.sql = Some(Sql { databases, context: machine.context(), key: Some(invocation.key), others_wait });

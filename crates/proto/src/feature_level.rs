@@ -5,7 +5,7 @@ pub const FIRST: u32 = 1;
 /// The level of version 0.2. The catalog has a layout, replicas move, followers replace a dead leader early, and the history
 /// can be archived, followed and restored.
 pub const LAYOUT: u32 = 2;
-/// The level of version 0.3. A request may use any shards.
+/// The level of version 0.3. A request may use any shards, and there are timers and messages.
 pub const TRANSACTIONS: u32 = 3;
 /// The highest level that this program supports.
 pub const MAX: u32 = TRANSACTIONS;

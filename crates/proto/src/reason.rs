@@ -114,6 +114,8 @@ reasons! {
     ScheduleExists = "SCHEDULE_EXISTS", AlreadyExists, FixRequest;
     /// The cluster already has the maximum number of schedules.
     SchedulesFull = "SCHEDULES_FULL", FailedPrecondition, FixRequest;
+    /// The user would have more timers and undelivered messages than the limit, or more bytes in them.
+    TimersFull = "TIMERS_FULL", ResourceExhausted, FixRequest;
     /// The library has no such function.
     FunctionNotFound = "FUNCTION_NOT_FOUND", NotFound, FixRequest;
     /// The procedure raised an error.

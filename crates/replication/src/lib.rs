@@ -49,6 +49,7 @@ pub use node::{Incarnation, Node};
 pub use replication::{MakeEvaluator, Replication, ReplicationConfig, WantedReplica};
 pub use shard::evaluation::is_final;
 pub use shard::evaluator::{Evaluated, Evaluator, Preparation, Prepared, Stopped, ThreadKind};
+pub use shard::executor::TIMER_NOTICE_MS;
 pub use shard::load::Load;
 pub use shard::mailbox::{CommandResult, Executed};
 pub use shard::transactions::{Contention, ContentionMeter, Handover, OpenTransaction, RunOutcome};

@@ -2,6 +2,7 @@
 
 pub mod checker;
 pub mod history;
+pub mod post;
 pub mod steady_load;
 pub mod workload;
 pub mod writers;

@@ -139,7 +139,7 @@ async fn through_backups_splits_and_kills() -> TestResult {
     for (number, (at_ms, id, model)) in chosen.into_iter().enumerate() {
         let (_new, client) = TestCluster::with_shape(1, number as u32 % 3 + 1).await?;
         let until = if number % 2 == 0 { Until::AtMs(*at_ms) } else { Until::BeforeRequest(id.clone()) };
-        let request = RestoreRequest { url: url.clone(), backup_number: 0, until: Some(until.clone()) };
+        let request = RestoreRequest { url: url.clone(), until: Some(until.clone()), ..Default::default() };
         client.admin().restore(request, |_| {}).await.with_context(|| format!("{until:?}"))?;
         assert_eq!(&read(&client).await?, model, "{until:?}");
     }

@@ -1,6 +1,5 @@
 //! What requests for keys and values promise.
 
-mod a_change_across_shards_happens_once;
 mod a_pipeline_keeps_the_order_of_each_shard;
 mod a_request_id_makes_a_write_happen_once;
 mod a_scan_merges_shards_in_key_order;

@@ -1,4 +1,4 @@
-//! Libraries in Lua: uploads, calls, limits and schedules.
+//! Libraries in Lua: uploads, calls, limits, schedules, timers and messages.
 
 mod a_deployment_is_all_or_nothing;
 mod a_dry_run_writes_nothing;
@@ -10,5 +10,6 @@ mod activations_hold_across_failovers;
 mod an_upload_is_visible_everywhere;
 mod any_call_can_be_killed;
 mod libraries_are_tested_without_a_server;
+mod timers_and_messages_take_effect_once;
 mod uploads_hold_nobody_up;
 mod what_calls_log_is_followed_over_the_cluster;

@@ -40,12 +40,7 @@ const PROCEDURES: Page = Page {
     shards: 8,
     // Runs until it is interrupted.
     untyped: &["cirrus proc logs stock --follow"],
-    varying: &[
-        "cirrus proc running",
-        "cirrus proc schedules",
-        "cirrus proc unschedule",
-        "cirrus proc call orders.place",
-    ],
+    varying: &["cirrus proc running", "cirrus proc schedules", "cirrus proc unschedule", "cirrus proc timers"],
 };
 const LUA_REFERENCE: Page = Page {
     name: "docs/lua-reference.md",

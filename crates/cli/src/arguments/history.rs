@@ -86,6 +86,9 @@ pub(crate) struct RestoreArgs {
     /// Restore exactly this backup. With --at or --before: begin with this backup.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) backup: Option<u64>,
+    /// Set the restored timers and messages aside, until `cirrus proc timers retry` lets them run.
+    #[arg(long)]
+    pub(crate) pause_timers: bool,
 }
 
 #[derive(Debug, Args)]

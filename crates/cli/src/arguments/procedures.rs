@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use cirrus_client::v1::{LogLevel, MissedTicks};
+use cirrus_client::v1::{LogLevel, MissedTicks, TimerState};
 use cirrus_devtools::shipped;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand, ValueEnum};
@@ -125,6 +125,8 @@ pub(crate) enum ProcedureCommand {
         /// The schedule's name, as shown by `proc schedules`.
         name: String,
     },
+    /// List, retry or drop the timers that have not run yet, and the messages that have not been delivered.
+    Timers(TimerArguments),
     /// Call a function and print its result: a string as it is, anything else as JSON.
     Call(CallArguments),
 }
@@ -218,6 +220,66 @@ pub(crate) struct ScheduleArguments {
     /// `due_ms`, it also gets the number of the call and the time when it was due.
     #[arg(value_name = "ARG", allow_negative_numbers = true)]
     pub(crate) args: Vec<OsString>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TimerArguments {
+    /// What to do with those that the options select.
+    #[arg(value_enum, value_name = "ACTION", default_value_t = TimerVerb::List)]
+    pub(crate) verb: TimerVerb,
+    /// Only those that this user has set or sent.
+    #[arg(long)]
+    pub(crate) user: Option<OsString>,
+    /// Only timers with this name.
+    #[arg(long)]
+    pub(crate) name: Option<OsString>,
+    /// Only those for these procedures.
+    #[arg(long, value_name = "LIBRARY[.FUNCTION]")]
+    pub(crate) procedure: Option<String>,
+    /// Only those in this state.
+    #[arg(long, value_enum)]
+    pub(crate) state: Option<TimerStateName>,
+    /// Drop all timers and messages of all users.
+    #[arg(long, conflicts_with_all = ["user", "name", "procedure", "state"])]
+    pub(crate) all: bool,
+    /// Only the first N. [default: 100 in a list, and otherwise all]
+    #[arg(long, value_name = "N")]
+    pub(crate) limit: Option<usize>,
+}
+
+/// What `proc timers` does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum TimerVerb {
+    /// Show them.
+    List,
+    /// Forget their failures, and run them as soon as they are due.
+    Retry,
+    /// Delete them.
+    Drop,
+}
+
+/// The state of a timer or a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum TimerStateName {
+    /// It waits for its time, or for earlier messages.
+    Waiting,
+    /// It has failed, and will be tried again.
+    Retrying,
+    /// It has failed 20 times, and is set aside.
+    Failed,
+    /// A restore has set it aside.
+    Paused,
+}
+
+impl From<TimerStateName> for TimerState {
+    fn from(name: TimerStateName) -> Self {
+        match name {
+            TimerStateName::Waiting => Self::Waiting,
+            TimerStateName::Retrying => Self::Retrying,
+            TimerStateName::Failed => Self::Failed,
+            TimerStateName::Paused => Self::Paused,
+        }
+    }
 }
 
 /// How to treat missed calls.

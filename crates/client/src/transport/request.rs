@@ -103,6 +103,9 @@ unary!(write ScheduleProcedureRequest => ScheduleProcedureResponse, "/cirrus.v1.
 });
 unary!(write DeleteScheduleRequest => DeleteScheduleResponse, "/cirrus.v1.Procedures/DeleteSchedule", |_| Route::Catalog);
 unary!(read ListSchedulesRequest => ListSchedulesResponse, "/cirrus.v1.Procedures/ListSchedules", |_| Route::Catalog);
+unary!(read v1::ListTimersRequest => v1::ListTimersResponse, "/cirrus.v1.Procedures/ListTimers", |_| Route::Any);
+// Counts as a read, since it is safe to repeat.
+unary!(read v1::ChangeTimersRequest => v1::ChangeTimersResponse, "/cirrus.v1.Procedures/ChangeTimers", |_| Route::Any);
 unary!(read ListLibrariesRequest => ListLibrariesResponse, "/cirrus.v1.Procedures/ListLibraries", |_| Route::Catalog);
 unary!(read GetLibraryRequest => GetLibraryResponse, "/cirrus.v1.Procedures/GetLibrary", |_| Route::Catalog);
 unary!(read StatusRequest => StatusResponse, "/cirrus.v1.Cluster/Status", |_| Route::Any);

@@ -288,8 +288,8 @@ pub async fn read_page(shard: Arc<Shard>, request: ReadState) -> Result<(StatePa
             bytes += key.len() + value.len() + PAIR_BYTES;
             match (!users.is_empty()).then(|| user_of_entry(table, key, request.with_pages)) {
                 _ if SecurityRecord::is_secret(table, key) => {}
-                // Whatever has no owner comes after everything that has one.
-                Some(None) if table == Table::Sql => return ControlFlow::Break(()),
+                // The entries of databases come first.
+                Some(None) if table == Table::Sql && !request.with_pages => return ControlFlow::Break(()),
                 Some(owner) if !owner.as_ref().is_some_and(|owner| users.contains(&owner[..])) => {}
                 _ => page.pairs.push(effect::put(table, Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))),
             }

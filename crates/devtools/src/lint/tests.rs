@@ -284,6 +284,7 @@ fn every_function_is_known_to_have_an_effect_or_not() {
         "print",
         "rawset",
         "require",
+        "send",
         "setmetatable",
         "sql.exec",
         "string.gsub",
@@ -295,6 +296,8 @@ fn every_function_is_known_to_have_an_effect_or_not() {
         "table.move",
         "table.remove",
         "table.sort",
+        "timer.cancel",
+        "timer.set",
         "xpcall",
     ];
     /// Names that are not functions.

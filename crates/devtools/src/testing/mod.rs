@@ -14,7 +14,7 @@
 //! | `expect.equal(actual, expected[, message])` | nothing; fails the test if they differ. Tables are compared by their contents |
 //! | `expect.error(reason, function, …)` | the error that the function raised; fails the test if it raised none, or if the error has another reason. `reason` may also be the procedure's own reason or the status code |
 //! | `expect.match(text, pattern[, message])` | nothing; fails the test if the text does not match the Lua pattern |
-//! | `advance(ms)` | the new time; moves the clock |
+//! | `advance(ms)` | the new time; moves the clock, and runs the timers and messages that fall due on the way |
 //!
 //! A test can also use `kv.*`, Tokyo Tyrant's functions, and `sql.*` with an explicit `user` outside calls. There, these functions work on
 //! all shards, and each use is committed immediately. `require` finds the same libraries as `call`. A test's output appears in its report.
@@ -22,6 +22,7 @@
 //! A test that uses up its CPU time, 10 s by default, is killed and reported as failed.
 
 mod describe;
+mod handlers;
 mod harness;
 mod remote_reads;
 mod report;

@@ -3,20 +3,24 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use cirrus_engine::timers::{self, DueScan, Timer};
 use cirrus_engine::{MemoryView, Moment, ShardHead, Transaction};
-use cirrus_procedures::extension::{Access, ExtensionState};
+use cirrus_procedures::extension::{Access, CpuBudget, ExtensionState, check_budget};
 use cirrus_procedures::sandbox::{CallLog, Platform, Sql, VirtualMachine};
-use cirrus_procedures::{AnyKey, Arguments, CallResult, Invocation, Runtime, SqlDatabases, Step, Trace};
-use cirrus_proto::Failure;
+use cirrus_procedures::{
+    AnyKey, Arguments, CallResult, Invocation, Runtime, SqlDatabases, Step, Trace, check_trigger, fit_arguments,
+};
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::name::{ProcedureName, is_name};
 use cirrus_proto::routing::shard_of_key;
-use cirrus_proto::v1::CallRequest;
+use cirrus_proto::v1::{CallRequest, TimerId, Trigger};
+use cirrus_proto::{Failure, Reason};
 use cirrus_tyrant::EXTENSION;
 use mlua::{Lua, MultiValue, Table as LuaTable, Value};
 
 use super::TestSettings;
+use super::handlers::LinkedHandlers;
 use super::report::TestWrite;
 use crate::sources::{Linked, Linker};
 
@@ -67,11 +71,52 @@ impl<'a> Shards<'a> {
         }
     }
 
-    /// Advances the clock, and returns the new time.
-    pub(super) fn advance(&mut self, by_ms: u64) -> u64 {
-        self.head.advance_to(Moment { now_ms: self.head.clock_ms.saturating_add(by_ms) });
+    /// Advances the clock, and returns the new time. On the way, runs each timer and message at its time, while the test has CPU time.
+    pub(super) fn advance(&mut self, by_ms: u64, budget: &CpuBudget) -> Result<u64, Failure> {
+        let until_ms = self.head.clock_ms.saturating_add(by_ms);
+        while (1..=until_ms).contains(&self.head.next_timer_ms) {
+            self.set_clock(self.head.next_timer_ms);
+            let due = self.commit(|transaction| {
+                DueScan::begin(transaction.head()).map_or(Ok(Vec::new()), |mut scan| scan.next(transaction, usize::MAX))
+            })?;
+            for (id, _) in due {
+                if check_budget(budget).is_err() {
+                    return Err(Failure::new(Reason::CallTimeout, "timers and messages keep falling due"));
+                }
+                self.run_timer(&id)?;
+            }
+            self.commit(timers::advance)?;
+        }
+        self.set_clock(until_ms);
+        Ok(until_ms)
+    }
+
+    fn set_clock(&mut self, now_ms: u64) {
+        self.head.advance_to(Moment { now_ms });
         self.platform.set_now_ms(self.head.clock_ms);
-        self.head.clock_ms
+    }
+
+    fn commit<T>(&mut self, work: impl FnOnce(&mut Transaction<'_>) -> Result<T, Failure>) -> Result<T, Failure> {
+        let mut transaction = Transaction::new(&self.state, self.head, &self.settings.limits);
+        let outcome = work(&mut transaction)?;
+        let (effects, head) = transaction.finish();
+        self.state.apply(&effects);
+        self.head = head;
+        Ok(outcome)
+    }
+
+    /// Makes one attempt. As in a cluster, a handler that fails is tried again later.
+    fn run_timer(&mut self, id: &TimerId) -> Result<(), Failure> {
+        let Some(timer) = self.commit(|transaction| Timer::due(transaction, id))? else { return Ok(()) };
+        let Err(failure) = self.call_for(&timer.call()?, Some(&timer)).outcome else { return Ok(()) };
+        if self.output.len() < OUTPUT_LINES_MAX {
+            self.output.push(format!(
+                "{}: attempt {} failed: {failure}",
+                timer.stored.procedure,
+                timer.stored.attempts + 1
+            ));
+        }
+        self.commit(|transaction| Ok(timer.fail(transaction, failure))).map(drop)
     }
 
     /// Runs an API function that a test uses directly, instead of in a call. It can access all shards. Like [`Access::enter`], but the
@@ -110,7 +155,12 @@ impl<'a> Shards<'a> {
 
     /// Runs a call as a server does.
     pub(super) fn call(&mut self, request: &CallRequest) -> CallReport {
-        let shard_id = shard_of_key(&request.key, self.settings.shard_count);
+        self.call_for(request, None)
+    }
+
+    /// Runs a client's call, or that of a timer or a message.
+    fn call_for(&mut self, request: &CallRequest, timer: Option<&Timer>) -> CallReport {
+        let shard_id = shard_of_key(timer.map_or(&request.key, |timer| &timer.id.user), self.settings.shard_count);
         let (platform, limits) = (&self.platform, self.settings.limits);
         let runtime = self
             .runtimes
@@ -120,7 +170,8 @@ impl<'a> Shards<'a> {
         // Begin the trace only now: a server also creates the virtual machine before a call arrives, so this does not count towards the
         // call's time.
         let trace = Trace::begin();
-        let outcome = ready.and_then(|(linked, function)| self.run(request, &linked, function, shard_id, &trace));
+        let outcome =
+            ready.and_then(|(linked, function)| self.run((request, timer), &linked, function, shard_id, &trace));
         let steps = trace.into_steps();
         self.keep_lines(&format!("{}: ", request.procedure), &steps);
         match outcome {
@@ -142,7 +193,7 @@ impl<'a> Shards<'a> {
 
     fn run(
         &mut self,
-        request: &CallRequest,
+        (request, timer): (&CallRequest, Option<&Timer>),
         linked: &Linked,
         function: &str,
         shard_id: u32,
@@ -154,11 +205,19 @@ impl<'a> Shards<'a> {
         let Some(runtime) = self.runtimes.get_mut(&shard_id) else {
             return Err(Failure::internal(format!("shard {shard_id} has no runtime")));
         };
+        let declaration = linked.inspected.declarations.iter().find(|declaration| declaration.name == function);
+        check_trigger(&request.procedure, declaration, timer.map_or(Trigger::Unspecified, Timer::trigger))?;
+        let (mut request, handlers) = (request.clone(), LinkedHandlers(self.linker));
+        if let Some(timer) = timer {
+            fit_arguments(&mut request, declaration);
+            timer.remove(&mut transaction)?;
+        }
         let invocation = Invocation {
+            handlers: Some(&handlers),
             library: &linked.source,
             required: &linked.required,
             function,
-            declaration: linked.inspected.declarations.iter().find(|declaration| declaration.name == function),
+            declaration,
             key: &request.key,
             more_keys: &request.more_keys,
             arguments: match request.typed_result {

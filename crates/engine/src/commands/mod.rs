@@ -8,6 +8,7 @@
 //! | `call` | procedure calls |
 //! | `sql` | changes to databases |
 //! | `definitions` | changes to libraries, schedules and schemas |
+//! | `timers` | what runs and changes timers and messages |
 //! | `transactions` | locks, releases and the other steps of transactions across shards |
 //! | `internal` | what nodes send to each other and to themselves |
 
@@ -20,6 +21,7 @@ pub(crate) mod record;
 pub(crate) mod scope;
 pub(crate) mod single_key;
 pub(crate) mod sql;
+mod timers;
 pub(crate) mod transact;
 mod transactions;
 
@@ -52,6 +54,9 @@ pub fn describe(command: &Command) -> &dyn Description {
         Some(Kind::ScheduleProcedure(command)) => command,
         Some(Kind::DeleteSchedule(command)) => command,
         Some(Kind::RunSchedule(command)) => command,
+        Some(Kind::RunTimer(command)) => command,
+        Some(Kind::AdvanceTimers(_)) => &timers::AdvanceTimers,
+        Some(Kind::ChangeTimers(command)) => command,
         Some(Kind::SetLibraryLimits(command)) => command,
         Some(Kind::SqlExecute(command)) => command,
         Some(Kind::SqlRemove(command)) => command,

@@ -30,6 +30,9 @@ pub struct ShardHead {
     pub security_index: u64,
     /// Number of stored values with an expiry, including expired ones.
     pub expiring_values: u64,
+    /// No timer or message is due before this time, in Unix milliseconds. 0: none is due at any time. Each new entry of the due index
+    /// lowers it, and only [`crate::timers::advance`] raises it.
+    pub next_timer_ms: u64,
     /// The shard's slots, if it has taken part in a split. Otherwise no shard map, however old, sends it the keys of another shard.
     pub own_slots: Option<OwnSlots>,
     /// One bit for each bucket of [`locks`](crate::transactions::locks) that exists. 0: nothing is locked.
@@ -73,6 +76,7 @@ impl ShardHead {
             catalog_index: stored.catalog_index,
             security_index: stored.security_index,
             expiring_values: stored.expiring_values,
+            next_timer_ms: stored.next_timer_ms,
             own_slots: stored.own_slots,
             lock_buckets: stored.lock_buckets,
             commit_records: stored.commit_records,
@@ -88,6 +92,7 @@ impl ShardHead {
             catalog_index: self.catalog_index,
             security_index: self.security_index,
             expiring_values: self.expiring_values,
+            next_timer_ms: self.next_timer_ms,
             own_slots: self.own_slots,
             lock_buckets: self.lock_buckets,
             commit_records: self.commit_records,

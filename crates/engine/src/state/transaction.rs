@@ -13,6 +13,7 @@ use crate::state::encoding::{decode_header, decode_value, encode_value, expiry_k
 use crate::state::view::WithErased;
 use crate::state::write_set::WriteSet;
 use crate::tables::database_keys::database_of_entry;
+use crate::tables::timer_keys::due_time;
 use crate::transactions::{Isolation, Reach, Replay, Within};
 use crate::{ExpiryCheck, ShardHead, View, Visit, restoring};
 
@@ -392,6 +393,13 @@ impl<'v> Transaction<'v> {
     /// Writes data that the command did not ask for, such as session records. Its size counts towards the write set, but the write never
     /// fails.
     pub(crate) fn write_unlimited(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
+        // Whatever writes the due index passes here: a call, a restore, or a transaction of another shard.
+        if table == Table::Sql
+            && let Some(due_at_ms) = due_time(&key).filter(|_| value.is_some())
+            && !(1..=due_at_ms).contains(&self.head.next_timer_ms)
+        {
+            self.head.next_timer_ms = due_at_ms;
+        }
         let written = self.writes.write(table, key, value, usize::MAX);
         debug_assert!(written.is_ok(), "no write set holds more than usize::MAX bytes");
     }

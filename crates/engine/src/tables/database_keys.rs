@@ -110,10 +110,14 @@ fn key(kind: u8, id: &DatabaseId) -> Vec<u8> {
     key.push(kind);
     key.extend(id.dbfile.to_be_bytes());
     for text in [&id.user[..], id.dbname.as_bytes()] {
-        escape(&mut key, text);
-        key.extend([0, END]);
+        push_string(&mut key, text);
     }
     key
+}
+
+pub(super) fn push_string(key: &mut Vec<u8>, text: &[u8]) {
+    escape(key, text);
+    key.extend([0, END]);
 }
 
 fn escape(into: &mut Vec<u8>, text: &[u8]) {
@@ -125,7 +129,7 @@ fn escape(into: &mut Vec<u8>, text: &[u8]) {
     }
 }
 
-fn unescape(bytes: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+pub(super) fn unescape(bytes: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let mut text = Vec::new();
     let mut rest = bytes;
     loop {

@@ -5,6 +5,7 @@
 
 mod database_id;
 pub mod database_keys;
+pub mod timer_keys;
 
 use std::borrow::Cow;
 
@@ -45,7 +46,7 @@ pub enum Ownership {
 pub enum UserData {
     /// Keys with their values.
     Keys,
-    /// The entries and pages of databases.
+    /// The entries and pages of databases, and behind them timers and messages.
     Databases,
 }
 
@@ -180,10 +181,14 @@ pub fn user_data(table: Table) -> Option<UserData> {
     }
 }
 
-/// Returns the owner of a value, of a database's entry and, if `with_pages` is set, of a page. A key's owner is its routing key.
+/// Returns the owner of a value, of a database's entry and, if `with_pages` is set, of a page, a timer or a message. A key's owner is
+/// its routing key.
 pub fn owner_of(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'_, [u8]>> {
     match user_data(table)? {
         UserData::Keys => Some(routing_key(key).into()),
+        UserData::Databases if timer_keys::is_timer_entry(table, key) => {
+            timer_keys::user_of_key(key).filter(|_| with_pages).map(Cow::Owned)
+        }
         UserData::Databases => {
             let of_page = || database_keys::database_of_page(key).filter(|_| with_pages);
             Some(Vec::from(database_keys::database_of_entry(key).or_else(of_page)?.user).into())
@@ -204,6 +209,9 @@ pub fn user_of_entry(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'
 pub fn slot_of(table: Table, key: &[u8]) -> Option<SlotRange> {
     match user_data(table)? {
         UserData::Keys => Some(SlotRange::of_key(key)),
+        UserData::Databases if timer_keys::is_timer_entry(table, key) => {
+            timer_keys::user_of_key(key).map(|user| SlotRange::of_key(&user))
+        }
         UserData::Databases => database_keys::slot_of_key(key),
     }
 }

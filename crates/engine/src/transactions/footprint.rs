@@ -8,6 +8,7 @@ use cirrus_proto::internal::v1::{Lock, Table};
 use cirrus_proto::routing::{key_of_user, routing_key};
 
 use crate::tables::owner_of;
+use crate::tables::timer_keys::is_timer_entry;
 
 /// What a command waits for, a Lock asks for, or a read uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -69,7 +70,9 @@ pub(super) fn lock_name(table: Table, key: &[u8]) -> Option<Cow<'_, [u8]>> {
         return Some(routing_key(key).into());
     }
     let owner = owner_of(table, key, true)?;
-    Some(if owner.contains(&b'}') { lock_name_of_user(&owner).into_owned().into() } else { owner })
+    // The owner of a timer is a routing key already.
+    let needs_tag = owner.contains(&b'}') && !is_timer_entry(table, key);
+    Some(if needs_tag { lock_name_of_user(&owner).into_owned().into() } else { owner })
 }
 
 /// Returns the user of all keys with `start <= key < end`, if they all begin with the same complete hash tag.

@@ -1,6 +1,7 @@
 //! Runs procedure calls. Keeps track of running calls, of their log lines, and of the procedures that are quick.
 
 mod controls;
+mod handlers;
 mod library_scope;
 mod log_book;
 mod quick_procedures;

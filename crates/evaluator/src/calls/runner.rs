@@ -5,20 +5,23 @@ use std::time::Duration;
 
 use cirrus_engine::Transaction;
 use cirrus_engine::schedules::{Tick, call_at};
+use cirrus_engine::timers::Timer;
 use cirrus_procedures::{
-    AnyKey, Arguments, CallControl, CallOutcome, CallResult, Invocation, KeyScope, Runtime, Trace,
+    AnyKey, Arguments, CallControl, CallOutcome, CallResult, Invocation, KeyScope, Runtime, Trace, check_trigger,
+    fit_arguments,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
-    CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, ProcedureDeclaration, Schedule,
+    CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, ProcedureDeclaration, Schedule, Trigger,
 };
 use cirrus_proto::{Advice, Failure, Reason};
 use cirrus_replication::{Stopped, ThreadKind};
 use cirrus_sql::changed_databases;
 use tokio::time::Instant;
 
+use super::handlers::CatalogHandlers;
 use super::library_scope::LibraryScope;
 use super::log_book::{LogBook, RunnerLines};
 use super::quick_procedures::QuickProcedures;
@@ -168,6 +171,20 @@ impl CallRunner {
         Ok((chosen.found.runnable.source.version, outcome))
     }
 
+    /// Calls the handler of a timer or a message, on the shard's own thread. Returns the library version that ran.
+    pub(crate) fn handle(
+        &mut self,
+        timer: &Timer,
+        transaction: &mut Transaction<'_>,
+        sql: &mut SqlCommands,
+    ) -> Result<u64, Stopped> {
+        let plain = timer.call()?;
+        let chosen = self.chosen_for(timer.trigger(), &plain, transaction, ThreadKind::Own)?;
+        let mut request = plain.clone();
+        fit_arguments(&mut request, chosen.declaration());
+        Ok(self.answer(&request, &chosen, transaction, ThreadKind::Own, sql)?.1)
+    }
+
     /// Evaluates a call and reports what it would write.
     pub(crate) fn dry_run(
         &mut self,
@@ -216,6 +233,16 @@ impl CallRunner {
         transaction: &Transaction<'_>,
         thread: ThreadKind,
     ) -> Result<Chosen<'r>, Stopped> {
+        self.chosen_for(Trigger::Unspecified, request, transaction, thread)
+    }
+
+    fn chosen_for<'r>(
+        &mut self,
+        trigger: Trigger,
+        request: &'r CallRequest,
+        transaction: &Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Result<Chosen<'r>, Stopped> {
         let procedure = ProcedureName::parse(&request.procedure)?;
         let index = transaction.head().catalog_index;
         let wait = if thread == ThreadKind::Own { CATALOG_WAIT } else { Duration::ZERO };
@@ -225,7 +252,11 @@ impl CallRunner {
                 Err(Stopped::NeedsOwnThread)
             }
             Err(failure) => Err(failure.into()),
-            Ok(found) => Ok(Chosen { procedure, found }),
+            Ok(found) => {
+                let chosen = Chosen { procedure, found };
+                check_trigger(&request.procedure, chosen.declaration(), trigger)?;
+                Ok(chosen)
+            }
         }
     }
 
@@ -262,7 +293,10 @@ impl CallRunner {
         });
         let confined = confined.transpose()?;
         let scope = confined.as_ref().map_or(&AnyKey as &dyn KeyScope, |confined| confined);
+        let handlers =
+            CatalogHandlers { catalog: &self.catalog, rights: &self.rights, policy: &policy, request, library };
         let invocation = Invocation {
+            handlers: Some(&handlers),
             library: &runnable.source,
             required: &runnable.required,
             function,

@@ -34,6 +34,20 @@ pub fn cluster(view: &dyn View) -> Result<Option<pb::StoredCluster>, Failure> {
     view.get(Table::Catalog, CLUSTER_KEY)?.map(|bytes| decode("cluster entry", bytes)).transpose()
 }
 
+/// Fails with CHANGE_REFUSED before the feature level of timers and messages. Version 0.2 would lose them, and let clients call handlers.
+pub(crate) fn check_has_timers(reads: &dyn Reads) -> Result<(), Failure> {
+    let cluster =
+        reads.get(CLUSTER_KEY)?.map(|bytes| decode::<pb::StoredCluster>("cluster entry", bytes)).transpose()?;
+    let (level, needed) = (cluster.map_or(0, |cluster| cluster.feature_level), feature_level::TRANSACTIONS);
+    if level < needed {
+        let text = format!(
+            "timers and messages need feature level {needed}, and the cluster is still at level {level}: see `cirrus upgrade status`"
+        );
+        return Err(Failure::new(Reason::ChangeRefused, text));
+    }
+    Ok(())
+}
+
 /// Returns the id for a history that begins now.
 pub(super) fn new_history_id() -> u64 {
     rand::random::<u64>().max(1)

@@ -136,6 +136,7 @@ fn answer(
         | query::Kind::Call(_)
         | query::Kind::ListSchedules(_)
         | query::Kind::ScheduleProgress(_)
+        | query::Kind::Timers(_)
         | query::Kind::SqlGetSchema(_)
         | query::Kind::SqlListSchemas(_)
         | query::Kind::SqlGetSphivedbSettings(_) => Err(Failure::internal("the query reads no database")),

@@ -198,6 +198,7 @@ fn read(
             }
             query_result::Kind::ScheduleProgress(result)
         }
+        Some(Kind::Timers(request)) => query_result::Kind::Timers(cirrus_engine::timers::list(view, request)?),
         Some(Kind::SqlGetSchema(request)) if shard_id == CATALOG_SHARD => {
             let schema = schemas::required(&Committed(view), &request.dbname)?;
             query_result::Kind::SqlGetSchema(SqlGetSchemaResponse { schema: Some(schema) })

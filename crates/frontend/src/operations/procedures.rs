@@ -61,6 +61,10 @@ operations! {
         |front, context, request| front.node.definitions().list_schedules(request, context.deadline).await;
     "Procedures/DeleteSchedule": v1::DeleteScheduleRequest => one v1::DeleteScheduleResponse, Need::Right(Action::Upload),
         |front, context, request| front.node.definitions().delete_schedule(request, context.deadline).await;
+    "Procedures/ListTimers": v1::ListTimersRequest => one v1::ListTimersResponse, Need::RightToLook(Action::Upload),
+        |front, context, request| front.node.timers().list(request, context.deadline).await;
+    "Procedures/ChangeTimers": v1::ChangeTimersRequest => one v1::ChangeTimersResponse, Need::Right(Action::Upload),
+        |front, context, request| front.node.timers().change(request, context.deadline).await;
 }
 
 /// Runs a call. The call is a read if the procedure is declared read-only, or if the request sets a consistency. All other calls, and all

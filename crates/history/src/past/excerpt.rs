@@ -125,6 +125,8 @@ impl Excerpt {
                 effect.table() == *table && prefixes.iter().any(|prefix| effect.key.starts_with(prefix))
             };
             if self.only.as_ref().is_none_or(is_named)
+                // Neither a read of the past nor the restore of a user concerns timers.
+                && !tables::timer_keys::is_timer_entry(effect.table(), &effect.key)
                 && let Some(name) = owner_of(effect.table(), &effect.key, self.with_pages)
                 && let Some(owner) = self.owners.get_mut(&name[..])
                 && cursor.follows(owner.slot)

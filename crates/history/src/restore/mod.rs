@@ -6,6 +6,7 @@
 mod erasures;
 mod loader;
 mod plan;
+mod timers;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -124,8 +125,19 @@ impl ClusterRestore {
         self.keys.ring().map_err(with_cause)?;
         let plan = RestorePlan::new(&self.stores, &request).await?;
         let token = self.close_for_restore().await?;
+        let mut timer_count = 0;
+        let loading = async {
+            self.load(&plan, token, progress).await?;
+            let loader = Loader::new(&self.router, token)?;
+            timer_count = timers::count_and_pause(&self.reader, &self.keys, loader, request.pause_timers).await?;
+            if timer_count > 0 {
+                self.cluster.check_feature_level(cirrus_proto::feature_level::TRANSACTIONS)
+            } else {
+                Ok(())
+            }
+        };
         let loaded = tokio::select! {
-            loaded = self.load(&plan, token, progress) => loaded,
+            loaded = loading => loaded,
             () = cancelled => Err(Failure::new(Reason::ChangeRefused, "the restore was cancelled")),
         };
         if let Err(failure) = loaded {
@@ -135,8 +147,9 @@ impl ClusterRestore {
             };
             return Err(Failure { message: format!("{}. {outcome}", failure.message), ..failure });
         }
-        self.lock.change_token(token, 0, Some(plan.origin.clone())).await?;
-        Ok(plan.origin)
+        let origin = Origin { timer_count, ..plan.origin };
+        self.lock.change_token(token, 0, Some(origin.clone())).await?;
+        Ok(origin)
     }
 
     /// Makes the cluster refuse other requests, and returns the restore's token. Removes what an interrupted restore has left.

@@ -55,6 +55,7 @@ impl RestorePlan {
             return Err(not_reached(&archive, until_ms));
         }
         let origin = Origin {
+            timer_count: 0,
             cluster_id,
             url: archive.url().to_owned(),
             backup_number: manifest.number,

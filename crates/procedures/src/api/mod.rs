@@ -14,6 +14,7 @@ pub(crate) mod pure;
 pub(crate) mod registry;
 pub(crate) mod sql;
 mod status;
+pub(crate) mod timers;
 
 use std::any::Any;
 use std::fmt;
@@ -47,6 +48,8 @@ pub struct Access<'a, 'v> {
     pub log: CallLog<'a>,
     /// The shard's databases; `None` if the call cannot use SQL.
     pub sql: Option<Sql<'a>>,
+    /// `None` if timers and messages are not available.
+    pub(crate) timers: Option<timers::Timers<'a>>,
     /// Maximum size of a buffer outside Lua's heap, in bytes. This equals the call's memory limit.
     pub memory_bytes: usize,
     extension: &'a Extension,
@@ -85,6 +88,7 @@ impl<'a, 'v> Access<'a, 'v> {
             budget,
             log,
             sql: None,
+            timers: None,
             extension,
             state,
             environment: None,

@@ -4,10 +4,10 @@ use std::ops::RangeInclusive;
 
 use super::extension::Extension;
 use super::pure::PureFunction;
-use super::{INTERNAL, Operation, crypto, json, kv, log, sql, status};
+use super::{INTERNAL, Operation, crypto, json, kv, log, sql, status, timers};
 
 fn groups(extension: &Extension) -> impl Iterator<Item = &'static [Operation]> {
-    let modern = [kv::OPERATIONS, log::OPERATIONS, status::OPERATIONS, sql::OPERATIONS];
+    let modern = [kv::OPERATIONS, log::OPERATIONS, status::OPERATIONS, sql::OPERATIONS, timers::OPERATIONS];
     modern.into_iter().chain(extension.operations.iter().copied())
 }
 

@@ -181,6 +181,7 @@ impl Shard {
             arguments,
             typed_result,
             trace: self.trace.as_ref(),
+            handlers: None,
             dry_run: self.dry_run,
             patience: self.patience,
         };

@@ -158,6 +158,7 @@ impl Replication {
             reads: ReadIndex::new(config.limits.get().mailbox_commands),
             completions: Completions::start(),
             transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)),
+            timer_notice: Arc::default(),
         };
         let silence = Duration::from_millis(config.timing.election_max_ms);
         let (wanted, wanted_receiver) = mpsc::channel(64);
@@ -256,6 +257,11 @@ impl Replication {
     /// Returns every running replica by shard.
     pub fn shards(&self) -> BTreeMap<u32, Arc<Shard>> {
         self.groups.all()
+    }
+
+    /// Is notified if a shard that this node leads has a timer or a message that is due soon. Only one task may wait for it.
+    pub fn timer_notice(&self) -> &tokio::sync::Notify {
+        &self.context.timer_notice
     }
 
     /// Returns the reason why the node cannot continue, if it failed.

@@ -253,7 +253,7 @@ impl Batcher {
         let BatchInput { leading, waiting } = input;
         let mut batch = Batch::new();
         leading.head.advance_to(self.clock.now());
-        let required = |head: &ShardHead| (head.catalog_index, head.security_index);
+        let required = |head: &ShardHead| (head.catalog_index, head.security_index, head.next_timer_ms);
         let required_before = required(&leading.head);
         while batch.replies.len() < BATCH_COMMANDS_MAX && batch.bytes < BATCH_BYTES_TARGET && batch.own_slots.is_none()
         {

@@ -46,6 +46,9 @@ use crate::shard::term::Leadership;
 use crate::shard::window::{Departure, Window};
 use crate::state_view::StateView;
 
+/// A leader gives [notice](crate::Replication::timer_notice) after each entry if a timer is due within this time.
+pub const TIMER_NOTICE_MS: u64 = 500;
+
 /// Evaluates and proposes the commands of one shard.
 pub(crate) struct Executor {
     pub(crate) shard_id: u32,
@@ -61,6 +64,7 @@ pub(crate) struct Executor {
     pub(crate) window: Window,
     /// When waiting commands may be proposed, if they only wait for the time to pass.
     pub(crate) proposes_at: Option<Instant>,
+    pub(crate) timer_notice: Arc<tokio::sync::Notify>,
     pub(crate) metrics: ExecutorMetrics,
 }
 
@@ -166,6 +170,9 @@ impl Executor {
         match outcome {
             Settlement::Applied => leading.overlay.settle(sequence),
             Settlement::Rejected | Settlement::Unknown => leading.broken = true,
+        }
+        if (1..leading.head.clock_ms + TIMER_NOTICE_MS).contains(&leading.head.next_timer_ms) {
+            self.timer_notice.notify_one();
         }
         if leading.split_sequence == Some(sequence) && outcome != Settlement::Unknown {
             self.splits.set_proposed_in(None);

@@ -120,6 +120,7 @@ pub(crate) struct ShardContext {
     pub(crate) completions: Completions,
     /// Limits the number of snapshots that are being sent to followers.
     pub(crate) transfers: Arc<Semaphore>,
+    pub(crate) timer_notice: Arc<tokio::sync::Notify>,
     /// Takes the commands that need other shards to the coordinator. Each still counts towards its mailbox's bound.
     pub(crate) handovers: mpsc::UnboundedSender<Handover>,
 }
@@ -188,6 +189,7 @@ impl Shard {
             inbox,
             window: Window::new(group.clone(), context.links.clone()),
             proposes_at: None,
+            timer_notice: context.timer_notice.clone(),
             metrics: ExecutorMetrics::new(shard_id),
         };
         let (known_sender, known) = watch::channel(LeaderView::default());

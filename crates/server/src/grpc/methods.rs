@@ -52,7 +52,7 @@ pub(super) fn all() -> HashMap<String, Method> {
             UploadLibraryRequest, ActivateLibraryRequest, RollbackLibraryRequest, SetLibraryLimitsRequest,
             ListLibrariesRequest, ListLibraryVersionsRequest, GetLibraryRequest, DeleteLibraryRequest, CallRequest,
             ListRunningCallsRequest, KillCallRequest, ScheduleProcedureRequest, ListSchedulesRequest,
-            DeleteScheduleRequest,
+            DeleteScheduleRequest, ListTimersRequest, ChangeTimersRequest,
             SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlDescribeRequest, SqlListRequest,
             SqlPutSchemaRequest, SqlGetSchemaRequest, SqlListSchemasRequest, SqlSchemaStatusRequest,
             SqlPutSphivedbSettingsRequest,

@@ -117,6 +117,7 @@ impl Backups {
         ensure!(damage.is_empty() || self.site.services.bucket.has_gone_back(), "the archive is damaged: {damage:?}");
 
         let request = |backup_number, at_ms: Option<u64>| RestoreRequest {
+            pause_timers: false,
             url: URL.to_owned(),
             backup_number,
             until: at_ms.map(Until::AtMs),
@@ -140,6 +141,7 @@ impl Backups {
             let latest_ms = if is_everything { u64::MAX } else { at_ms + self.skew_ms() };
             let spare = self.restore(listed, request, copy).await.with_context(|| what.clone())?;
             ledger.check(&spare.client, at_ms - self.skew_ms()..=latest_ms).await.context(what)?;
+            super::post::check(&spare.client).await.context("in a restored cluster")?;
             metrics::counter!("operator_restores").increment(1);
         }
         Ok(())

@@ -7,6 +7,7 @@
 //! | `key_ring` | copies the key ring, rotates keys, erases users | that only these destroy the copy's key |
 //! | `roles` | grants and revokes | that an acknowledged change is in force |
 //! | `watchers` | watches counters | that each change arrives once, in order |
+//! | `post` | sets timers and sends messages | that each takes effect once and in order, also in restores |
 //! | `disaster` | destroys a majority, and recovers | that the survivors serve, and have the data |
 
 mod backups;
@@ -14,6 +15,7 @@ pub(crate) mod checks;
 mod disaster;
 mod key_ring;
 mod ledger;
+mod post;
 mod roles;
 mod spare;
 mod watchers;
@@ -74,6 +76,7 @@ impl Workloads {
         }
         others.extend((0..2).map(|_| spawn_local(ledger.clone().run(client.clone(), site.clone()))));
         others.push(spawn_local(watchers::run(client.clone(), site.clone())));
+        others.push(post::start(client, site).await?);
         let key_ring =
             site.settings.encrypts.then(|| spawn_local(key_ring::run(client.clone(), ledger.clone(), site.clone())));
         let backups = site.settings.archives.then(|| spawn_local(Backups::run(client.clone(), site.clone())));

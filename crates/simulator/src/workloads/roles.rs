@@ -4,7 +4,8 @@ use anyhow::{Result, ensure};
 use cirrus_client::{Authorization, Client, ClientConfig, ClientError};
 use cirrus_proto::Reason;
 use cirrus_proto::v1::change_access_request::Change;
-use cirrus_proto::v1::{ChangeAccessRequest, CreateTokenRequest, CreateTokenResponse, Role, SetAccount};
+use cirrus_proto::v1::{ChangeAccessRequest, CreateTokenRequest, CreateTokenResponse, LibraryRoles, Role, SetAccount};
+use cirrus_tests::post;
 use cirrus_tests::wait::within;
 
 use super::Site;
@@ -36,6 +37,9 @@ pub(super) async fn enforce(client: &Client) -> Result<String> {
     let issued = within(PATIENCE, "the administrator has a token", async || {
         change(client, Change::SetRole(Role { name: "writer".into(), rules: vec!["allow read,write".into()] })).await?;
         set_account(client, "operator", &["writer"]).await?;
+        change(client, Change::SetRole(Role { name: "postman".into(), rules: vec![post::RULE.into()] })).await?;
+        let roles = vec!["procedure".into(), "postman".into()];
+        change(client, Change::SetLibrary(LibraryRoles { library: post::LIBRARY_NAME.to_owned(), roles })).await?;
         token(client, "operator").await
     });
     let issued = issued.await?;

@@ -229,6 +229,12 @@ impl Procedures for FakeNode {
     async fn delete_schedule(&self, _: Request<v1::DeleteScheduleRequest>) -> Answer<v1::DeleteScheduleResponse> {
         unused()
     }
+    async fn list_timers(&self, _: Request<v1::ListTimersRequest>) -> Answer<v1::ListTimersResponse> {
+        unused()
+    }
+    async fn change_timers(&self, _: Request<v1::ChangeTimersRequest>) -> Answer<v1::ChangeTimersResponse> {
+        unused()
+    }
     async fn delete_library(&self, _: Request<v1::DeleteLibraryRequest>) -> Answer<v1::DeleteLibraryResponse> {
         unused()
     }

@@ -11,7 +11,12 @@ use crate::output::{on_one_line, time_with_ms};
 
 pub(crate) async fn run(global: &Global, args: RestoreArgs) -> Outcome {
     let until = args.at.map(Until::AtMs).or(args.before.map(Until::BeforeRequest));
-    let request = RestoreRequest { url: args.url, backup_number: args.backup.unwrap_or(0), until };
+    let request = RestoreRequest {
+        url: args.url,
+        backup_number: args.backup.unwrap_or(0),
+        until,
+        pause_timers: args.pause_timers,
+    };
     let (client, show) = (global.client().await?, progress_bar());
     let restored =
         client.admin().restore(request, move |progress| show(progress.read_bytes, progress.total_bytes)).await;
@@ -21,8 +26,17 @@ pub(crate) async fn run(global: &Global, args: RestoreArgs) -> Outcome {
             CommandError::from(error).map_message(|message| format!("{message}. Repeat the command to begin again"))
         }
     })?;
+    let timers = match (origin.timer_count, args.pause_timers) {
+        (0, _) => String::new(),
+        (count, true) => {
+            format!("\nTimers and messages: {count}, paused. To run them: `cirrus proc timers retry --state paused`.")
+        }
+        (count, false) => {
+            format!("\nTimers and messages: {count}. Those that are due run now: see `cirrus proc timers`.")
+        }
+    };
     let text = format!(
-        "Restored cluster {} as of {}, from backup {} and the log.\nBack this cluster up to a new place: `cirrus backup create URL`.",
+        "Restored cluster {} as of {}, from backup {} and the log.{timers}\nBack this cluster up to a new place: `cirrus backup create URL`.",
         on_one_line(&origin.cluster_id),
         time_with_ms(origin.at_ms),
         origin.backup_number

@@ -81,7 +81,13 @@ pub(super) fn schedule_object(schedule: &BackupSchedule) -> Value {
 }
 
 pub(super) fn origin_object(origin: &Origin) -> Value {
-    json!({ "cluster_id": origin.cluster_id, "url": origin.url, "backup_number": origin.backup_number, "at_ms": origin.at_ms })
+    json!({
+        "cluster_id": origin.cluster_id,
+        "url": origin.url,
+        "backup_number": origin.backup_number,
+        "at_ms": origin.at_ms,
+        "timer_count": origin.timer_count,
+    })
 }
 
 fn target_object(target: &BackupTargetStatus) -> Value {

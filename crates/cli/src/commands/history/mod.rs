@@ -113,7 +113,12 @@ fn row(change: &Change) -> Vec<String> {
 fn author(change: &Change) -> String {
     match (change.procedure.split_once('.'), change.cause()) {
         (Some((library, function)), cause) => {
-            let how = if cause == Cause::Schedule { " (schedule)" } else { "" };
+            let how = match cause {
+                Cause::Schedule => " (schedule)",
+                Cause::Timer => " (timer)",
+                Cause::Message => " (message)",
+                _ => "",
+            };
             output::on_one_line(&format!("{library}@{}.{function}{how}", change.library_version))
         }
         (None, cause) => cause.name(),

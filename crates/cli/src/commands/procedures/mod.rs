@@ -9,6 +9,7 @@ mod new;
 mod running;
 mod schedules;
 mod test;
+mod timers;
 mod versions;
 
 use std::process::ExitCode;
@@ -55,6 +56,7 @@ pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
         ProcedureCommand::Schedule(arguments) => schedules::create(global, arguments).await,
         ProcedureCommand::Schedules => schedules::list(global).await,
         ProcedureCommand::Unschedule { name } => schedules::delete(global, name).await,
+        ProcedureCommand::Timers(arguments) => timers::run(global, arguments).await,
         ProcedureCommand::Call(arguments) => call::run(global, arguments).await,
     }
 }

@@ -130,10 +130,10 @@ impl Harness<'_> {
 
     pub(super) fn advance(&self, lua: &Lua, by: Value) -> Answer {
         match integer(&by).and_then(|by_ms| u64::try_from(by_ms).ok()) {
-            Some(by_ms) => {
-                let now_ms = self.shards()?.advance(by_ms);
-                Ok((Value::Nil, Value::Number(now_ms as f64), Value::Nil))
-            }
+            Some(by_ms) => match self.shards()?.advance(by_ms, self.machine.budget()) {
+                Ok(now_ms) => Ok((Value::Nil, Value::Number(now_ms as f64), Value::Nil)),
+                Err(failure) => Ok((Value::Table(self.failure(lua, &failure)?), Value::Nil, Value::Nil)),
+            },
             None => misuse(lua, "advance takes milliseconds, a whole number from 0, got", &by),
         }
     }

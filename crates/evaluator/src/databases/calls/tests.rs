@@ -100,6 +100,7 @@ impl Shard {
                 arguments: Arguments::Strings(&[]),
                 typed_result: false,
                 trace: None,
+                handlers: None,
                 dry_run: false,
                 patience: None,
             };

@@ -1,0 +1,241 @@
+//! Proposes the due timers and messages of one shard, until none is left.
+//!
+//! The worker only decides when to propose a command. Whether a handler runs is decided when the command is evaluated, so it does no harm
+//! to propose one twice, too early, or on a deposed node.
+//!
+//! Commands are proposed in rounds, so that they share log entries. A round is as large as the shard can evaluate in [`ROUND_TIME`], since
+//! clients' commands queue behind it. The next round does not wait for commands that wait for a lock, or for another shard.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_engine::Transaction;
+use cirrus_engine::tables::timer_keys::record_key;
+use cirrus_engine::timers::DueScan;
+use cirrus_machine::threads;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, Done, RunTimer, TimerOutcome, TimerTurn, reply};
+use cirrus_proto::v1::TimerId;
+use cirrus_proto::{Failure, Reason};
+use cirrus_replication::Shard;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use metrics::Unit;
+use tokio::time::Instant;
+
+use crate::routing::{Router, unexpected};
+use crate::tasks::log_failure;
+use crate::view::ClusterView;
+
+const ROUND_TIME: Duration = Duration::from_millis(20);
+const ROUND_COMMANDS_MAX: u128 = 256;
+/// What a handler is expected to take, until one has run.
+const FIRST_ESTIMATE: Duration = Duration::from_millis(1);
+/// How much longer than expected a round may take, before the next one begins.
+const PATIENCE: Duration = Duration::from_millis(25);
+/// Maximum number of commands without a reply.
+const RUNNING_MAX: usize = 1024;
+/// Maximum number of one queue's messages in a round.
+const QUEUE_COMMANDS_MAX: u64 = 32;
+/// Maximum number of one user's running messages to other shards. They commit one after another, and the user's clients queue with them.
+const CROSSING_MAX: usize = 8;
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the shard is left alone after a failure.
+const BACKOFF: Duration = Duration::from_millis(200);
+
+pub(super) fn describe_metrics() {
+    metrics::describe_counter!("cirrus_timer_attempts_total", "Attempts of timers and messages, by kind and outcome");
+    metrics::describe_histogram!(
+        "cirrus_timer_lateness_seconds",
+        Unit::Seconds,
+        "From when a timer or a message was due to its attempt"
+    );
+}
+
+/// The commands of one timer or queue, once all have ended.
+struct Ended {
+    key: Bytes,
+    /// The sender, if these were messages to another shard.
+    crossing_from: Option<Bytes>,
+    turns: Vec<Result<TimerTurn, Failure>>,
+}
+
+pub(super) struct Worker {
+    cluster: Arc<ClusterView>,
+    router: Arc<Router>,
+    shard: Arc<Shard>,
+    running: FuturesUnordered<BoxFuture<'static, Ended>>,
+    /// The timers and queues in `running`, and the number of their commands.
+    started: BTreeSet<Bytes>,
+    commands: usize,
+    /// How many of these go to other shards, by sender.
+    crossing: BTreeMap<Bytes, usize>,
+    /// How long recent handlers have taken.
+    estimate: Option<Duration>,
+}
+
+impl Worker {
+    pub(super) fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>, shard: Arc<Shard>) -> Worker {
+        Worker {
+            cluster: cluster.clone(),
+            router: router.clone(),
+            shard,
+            running: FuturesUnordered::new(),
+            started: BTreeSet::new(),
+            commands: 0,
+            crossing: BTreeMap::new(),
+            estimate: None,
+        }
+    }
+
+    pub(super) async fn run(mut self) {
+        if let Err(failure) = self.run_passes().await {
+            log_failure(self.shard.id(), "running timers", &failure);
+            // Commands that have begun may be in the middle of a transaction.
+            while self.running.next().await.is_some() {}
+            tokio::time::sleep(BACKOFF).await;
+        }
+    }
+
+    async fn run_passes(&mut self) -> Result<(), Failure> {
+        let mut has_worked = false;
+        loop {
+            let Some(mut scan) = self.read(|transaction| Ok(DueScan::begin(transaction.head()))).await? else {
+                if self.running.is_empty() {
+                    // Without this pause, a head that is never in memory would keep the runner busy.
+                    if !has_worked {
+                        tokio::time::sleep(PATIENCE).await;
+                    }
+                    return Ok(());
+                }
+                self.collect(Instant::now() + PATIENCE).await?;
+                continue;
+            };
+            has_worked = true;
+            let (began, mut has_started) = (Instant::now(), false);
+            while !scan.has_ended() {
+                has_started |= self.run_round(&mut scan).await?;
+            }
+            // If only commands that wait are left, the time cannot advance, and trying would only fill the log.
+            if has_started || self.running.is_empty() {
+                self.shard
+                    .execute(Command::own(Kind::AdvanceTimers(Done {})), Instant::now() + COMMAND_TIMEOUT)
+                    .await?;
+            } else {
+                // Many entries may be waiting behind them, which must not keep a thread busy.
+                self.collect(Instant::now() + began.elapsed().saturating_sub(PATIENCE)).await?;
+            }
+        }
+    }
+
+    /// Returns whether it has started a command.
+    async fn run_round(&mut self, scan: &mut DueScan) -> Result<bool, Failure> {
+        self.cluster.check_not_restoring(None)?;
+        if !self.shard.leads() {
+            return Err(self.shard.elsewhere());
+        }
+        while self.commands >= RUNNING_MAX {
+            self.collect(Instant::now() + PATIENCE).await?;
+        }
+        let estimate = self.estimate.unwrap_or(FIRST_ESTIMATE);
+        let size = (ROUND_TIME.as_micros() / estimate.as_micros().max(1)).clamp(1, ROUND_COMMANDS_MAX) as usize;
+        let mut moved = scan.clone();
+        let due;
+        (due, *scan) = self.read(move |transaction| Ok((moved.next(transaction, size)?, moved))).await?;
+        let (mut count, share) = (0, ((size / due.len().max(1)) as u64).clamp(1, QUEUE_COMMANDS_MAX));
+        for (id, calls) in due {
+            count += self.start(id, calls.clamp(1, share) as usize)?;
+        }
+        // Entries that cannot start yet are skipped without a pause.
+        let patience = if count > 0 || scan.has_ended() { PATIENCE + estimate * count as u32 } else { Duration::ZERO };
+        self.collect(Instant::now() + patience).await?;
+        Ok(count > 0)
+    }
+
+    /// Starts up to `count` commands for a timer or a queue, unless some are running. Returns their number.
+    fn start(&mut self, id: TimerId, mut count: usize) -> Result<usize, Failure> {
+        let crosses = !id.receiver.is_empty() && self.router.shard_of(&id.receiver)? != self.shard.id();
+        let (key, crossing_from) = (record_key(&id), crosses.then(|| id.user.clone()));
+        if crosses {
+            count = count.min(CROSSING_MAX - self.crossing.get(&id.user).unwrap_or(&0));
+        }
+        if count == 0 || !self.started.insert(key.clone()) {
+            return Ok(0);
+        }
+        if crosses {
+            *self.crossing.entry(id.user.clone()).or_default() += count;
+        }
+        self.commands += count;
+        let turns = futures::future::join_all((0..count).map(|_| turn(self.shard.clone(), id.clone())));
+        self.running.push(turns.map(|turns| Ended { key, crossing_from, turns }).boxed());
+        Ok(count)
+    }
+
+    /// Takes the replies until all have arrived, or until a time.
+    async fn collect(&mut self, until: Instant) -> Result<(), Failure> {
+        while let Ok(Some(ended)) = tokio::time::timeout_at(until, self.running.next()).await {
+            let Ended { key, crossing_from, turns } = ended;
+            self.started.remove(&key);
+            if let Some((sender, count)) = crossing_from.and_then(|sender| self.crossing.remove_entry(&sender)) {
+                self.crossing.extend((count > turns.len()).then(|| (sender, count - turns.len())));
+            }
+            self.commands -= turns.len();
+            for turn in turns {
+                let took = Duration::from_micros(turn?.took_us);
+                self.estimate = Some(self.estimate.map_or(took, |estimate| (estimate * 7 + took) / 8));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the applied state at the shard's time, on a thread that may wait for the disk.
+    fn read<T: Send + 'static, F: FnOnce(&Transaction<'_>) -> Result<T, Failure> + Send + 'static>(
+        &self,
+        read: F,
+    ) -> impl Future<Output = Result<T, Failure>> + use<T, F> {
+        let (shard, limits) = (self.shard.clone(), self.cluster.limits());
+        let reading = threads::spawn_blocking(move || {
+            let view = shard.view();
+            read(&Transaction::new(&view, shard.clock().head_now(&view)?, &limits))
+        });
+        async { reading.await.map_err(Failure::internal)? }
+    }
+}
+
+/// Makes one attempt. Fails if the shard as a whole cannot run timers at the moment.
+async fn turn(shard: Arc<Shard>, id: TimerId) -> Result<TimerTurn, Failure> {
+    let kind = if id.receiver.is_empty() { "timer" } else { "message" };
+    let turn = match propose(&shard, RunTimer { id: Some(id.clone()), failure: None }).await {
+        Ok(turn) => turn,
+        Err(failure) if matches!(failure.reason, Reason::MailboxFull | Reason::ShuttingDown) => return Err(failure),
+        // The cause may be in another shard, or in this timer alone. It must make way for the others.
+        Err(failure) => propose(&shard, RunTimer { id: Some(id), failure: Some(failure.into()) }).await?,
+    };
+    let outcome = match turn.outcome() {
+        TimerOutcome::Unspecified => return Ok(turn),
+        TimerOutcome::Done => "done",
+        TimerOutcome::Postponed => "postponed",
+        TimerOutcome::Failed => "failed",
+        TimerOutcome::SetAside => {
+            tracing::warn!(
+                shard = shard.id(),
+                "a {kind} keeps failing, and is set aside: see `cirrus proc timers --state failed`"
+            );
+            "set_aside"
+        }
+    };
+    metrics::counter!("cirrus_timer_attempts_total", "kind" => kind, "outcome" => outcome).increment(1);
+    metrics::histogram!("cirrus_timer_lateness_seconds").record(Duration::from_millis(turn.late_ms));
+    Ok(turn)
+}
+
+async fn propose(shard: &Shard, request: RunTimer) -> Result<TimerTurn, Failure> {
+    let executed = shard.execute(Command::own(Kind::RunTimer(request)), Instant::now() + COMMAND_TIMEOUT).await?;
+    match executed.reply.kind {
+        Some(reply::Kind::TimerTurn(turn)) => Ok(turn),
+        other => Err(unexpected(other)),
+    }
+}

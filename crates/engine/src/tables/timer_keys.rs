@@ -1,0 +1,113 @@
+//! Encodes the keys of timers and messages. They are in `TABLE_SQL`, behind those of databases, since no client can name a key there.
+//!
+//! ```text
+//! 5, user, 0                        StoredTimerUsage
+//! 5, user, 1, name                  StoredTimer: a timer
+//! 5, user, 2, receiver              StoredMessageQueue
+//! 5, user, 2, receiver, sequence    StoredTimer: a message
+//! 6, due time, user, 1, name        the due index, without a value: a timer
+//! 6, due time, user, 2, receiver    the same for the first message of a queue
+//! ```
+//!
+//! Users and receivers are routing keys, and are encoded like the strings in [`super::database_keys`]. Numbers are 8 bytes, big-endian.
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::Table;
+use cirrus_proto::v1::TimerId;
+
+use super::database_keys::{push_string, unescape};
+
+/// The first byte of all keys but those of the due index.
+pub const RECORDS: u8 = 5;
+/// The first byte of the keys of the due index.
+pub const DUE: u8 = 6;
+const USAGE: u8 = 0;
+const TIMER: u8 = 1;
+const MESSAGES: u8 = 2;
+
+/// Whether an entry belongs to timers and messages.
+#[inline]
+pub fn is_timer_entry(table: Table, key: &[u8]) -> bool {
+    table == Table::Sql && matches!(key.first(), Some(&(RECORDS | DUE)))
+}
+
+/// Returns the common prefix of a user's records.
+pub(crate) fn user_prefix(user: &[u8]) -> Vec<u8> {
+    let mut key = vec![RECORDS];
+    push_string(&mut key, user);
+    key
+}
+
+pub(crate) fn usage_key(user: &[u8]) -> Bytes {
+    [&user_prefix(user)[..], &[USAGE]].concat().into()
+}
+
+/// Returns the key of a timer, or that of a message's queue.
+pub(crate) fn source_key(id: &TimerId) -> Bytes {
+    let mut key = user_prefix(&id.user);
+    if id.receiver.is_empty() {
+        key.push(TIMER);
+        key.extend_from_slice(&id.name);
+    } else {
+        key.push(MESSAGES);
+        push_string(&mut key, &id.receiver);
+    }
+    key.into()
+}
+
+/// Returns the key of a timer or a message.
+pub fn record_key(id: &TimerId) -> Bytes {
+    match id.receiver.is_empty() {
+        true => source_key(id),
+        false => [&source_key(id)[..], &id.sequence.to_be_bytes()].concat().into(),
+    }
+}
+
+/// Returns the first key of the due index that has this time or a later one.
+pub(crate) fn due_from(due_at_ms: u64) -> Vec<u8> {
+    [&[DUE][..], &due_at_ms.to_be_bytes()].concat()
+}
+
+pub(crate) fn due_key(due_at_ms: u64, id: &TimerId) -> Bytes {
+    [&due_from(due_at_ms)[..], &source_key(id)[1..]].concat().into()
+}
+
+/// Returns the time in a key of the due index; `None` for other keys.
+#[inline]
+pub(crate) fn due_time(key: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(*key.strip_prefix(&[DUE])?.first_chunk()?))
+}
+
+/// Returns the timer or the queue that a key of the due index names.
+pub(crate) fn id_of_due(key: &[u8]) -> Option<TimerId> {
+    Some(parse(key.strip_prefix(&[DUE])?.get(8..)?)?.0)
+}
+
+/// Returns the timer or the message that has this key; `None` for other keys.
+pub fn id_of_record(key: &[u8]) -> Option<TimerId> {
+    match parse(key.strip_prefix(&[RECORDS])?)? {
+        (id, _) if id.receiver.is_empty() => Some(id),
+        (id, sequence) => Some(TimerId { sequence: u64::from_be_bytes(sequence.try_into().ok()?), ..id }),
+    }
+}
+
+/// Returns the user to whom any of these keys belongs; `None` for other keys.
+pub(crate) fn user_of_key(key: &[u8]) -> Option<Vec<u8>> {
+    let from_user = match *key.first()? {
+        RECORDS => &key[1..],
+        DUE => key.get(9..)?,
+        _ => return None,
+    };
+    Some(unescape(from_user)?.0)
+}
+
+/// Parses a key from its user on. Also returns the bytes after a receiver.
+fn parse(key: &[u8]) -> Option<(TimerId, &[u8])> {
+    let (user, rest) = unescape(key)?;
+    let id = TimerId { user: user.into(), ..TimerId::default() };
+    match rest.split_first()? {
+        (&TIMER, name) => Some((TimerId { name: Bytes::copy_from_slice(name), ..id }, &[])),
+        (&MESSAGES, rest) => unescape(rest).map(|(to, rest)| (TimerId { receiver: to.into(), ..id }, rest)),
+        _ => None,
+    }
+}

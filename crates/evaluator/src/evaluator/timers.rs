@@ -1,0 +1,71 @@
+//! One attempt of a timer or a message. It deletes the record and runs the handler in one transaction, or records why that failed.
+//!
+//! A message is evaluated in its sender's shard. If the receiver is in another one, this is an ordinary transaction across shards.
+
+use cirrus_engine::timers::Timer;
+use cirrus_engine::{Savepoint, Transaction};
+use cirrus_proto::Reason;
+use cirrus_proto::internal::v1::{Caller, RunTimer, TimerOutcome, TimerTurn, reply};
+use cirrus_replication::{Evaluated, Stopped, ThreadKind};
+use tokio::time::Instant;
+
+use super::{ShardEvaluator, evaluated};
+use crate::shares::Claim;
+
+pub(super) fn run(
+    evaluator: &mut ShardEvaluator,
+    request: &RunTimer,
+    transaction: &mut Transaction<'_>,
+    thread: ThreadKind,
+) -> Result<Evaluated, Stopped> {
+    if thread == ThreadKind::Shared {
+        return Err(Stopped::NeedsOwnThread);
+    }
+    let Some(timer) = request.id.as_ref().map_or(Ok(None), |id| Timer::due(transaction, id))? else {
+        return Ok(evaluated(reply::Kind::TimerTurn(TimerTurn::default())));
+    };
+    let (began, before) = (Instant::now(), transaction.savepoint());
+    let late_ms = transaction.now_ms() - timer.stored.due_at_ms;
+    let attempt = match &request.failure {
+        Some(failure) => Err(Stopped::Failed(failure.clone().into())),
+        None => match attempt(evaluator, &timer, transaction, before) {
+            // These are problems of the node, after which nothing can be written.
+            Err(Stopped::Failed(failure)) if matches!(failure.reason, Reason::NotReady | Reason::Internal) => {
+                return Err(failure.into());
+            }
+            attempt => attempt,
+        },
+    };
+    let (outcome, procedure) = match attempt {
+        Ok(version) => (TimerOutcome::Done, Some((timer.stored.procedure, version))),
+        Err(Stopped::Failed(failure)) => {
+            transaction.rollback_to(before);
+            (timer.fail(transaction, failure), None)
+        }
+        Err(stopped) => return Err(stopped),
+    };
+    let turn = TimerTurn { outcome: outcome.into(), late_ms, took_us: began.elapsed().as_micros() as u64 };
+    Ok(Evaluated { procedure, ..evaluated(reply::Kind::TimerTurn(turn)) })
+}
+
+/// Returns the version of the library that ran.
+fn attempt(
+    evaluator: &mut ShardEvaluator,
+    timer: &Timer,
+    transaction: &mut Transaction<'_>,
+    before: Savepoint,
+) -> Result<u64, Stopped> {
+    // The user who has set the timer or sent the message pays for it, so that nobody can use up another's share.
+    let anonymous = Caller::default();
+    let claim = Claim::of_caller(Some(&anonymous), &timer.id.user);
+    let ShardEvaluator { shard_id, calls, sql, rights, shares, stored, .. } = evaluator;
+    shares.check_debt(claim)?;
+    timer.remove(transaction)?;
+    let version = shares.measure(claim, || calls.handle(timer, transaction, sql))?;
+    let policy = rights.policy();
+    if policy.has_byte_quotas() && !transaction.is_discarded() {
+        stored.count(*shard_id, &policy, transaction, before)?;
+    }
+    shares.charge_bytes(claim, transaction.write_set_bytes(), true);
+    Ok(version)
+}

@@ -1,0 +1,40 @@
+//! Decides which functions may handle timers and messages.
+
+use cirrus_proto::v1::{CallRequest, ProcedureDeclaration, Trigger};
+use cirrus_proto::{Failure, Reason};
+
+/// Knows the functions that a call may name in `timer.set` and `send`.
+pub trait Handlers: std::fmt::Debug {
+    /// Fails unless the function exists, takes this trigger ([`check_trigger`]), and the running call may have it called with this key.
+    fn check(&self, trigger: Trigger, procedure: &str, key: &[u8]) -> Result<(), Failure>;
+}
+
+/// Checks that a function may be called by a timer, by a message or, with `Trigger::Unspecified`, directly.
+///
+/// Only messages reach a function that takes messages. Therefore nobody but the cluster can give it a sender.
+///
+/// Fails with [`Reason::PermissionDenied`].
+pub fn check_trigger(
+    procedure: &str,
+    declaration: Option<&ProcedureDeclaration>,
+    trigger: Trigger,
+) -> Result<(), Failure> {
+    let problem = match (declaration.map_or(Trigger::Unspecified, ProcedureDeclaration::trigger), trigger) {
+        (declared, _) if declared == trigger => return Ok(()),
+        (Trigger::Unspecified, Trigger::Timer) => return Ok(()),
+        (Trigger::Unspecified, _) => "takes no messages: declare it with \"---@procedure NAME\" and \"---@on message\"",
+        (Trigger::Timer, _) => "is declared \"@on timer\", so only timers can call it",
+        (Trigger::Message, _) => "is declared \"@on message\", so only messages can call it",
+    };
+    Err(Failure::new(Reason::PermissionDenied, format!("{procedure} {problem}")))
+}
+
+/// Leaves out the arguments of a timer's call that an ordinary function does not declare, since it would refuse them.
+pub fn fit_arguments(request: &mut CallRequest, declaration: Option<&ProcedureDeclaration>) {
+    let ordinary = declaration.filter(|declaration| declaration.trigger() == Trigger::Unspecified);
+    if let Some([only]) = ordinary.map(|declaration| &declaration.parameters[..])
+        && only.name != crate::declarations::REST
+    {
+        request.values.truncate(1);
+    }
+}
