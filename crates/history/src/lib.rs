@@ -11,6 +11,8 @@
 //!                           └─► past/       a key or a database at a moment ─► user_restore/
 //! ```
 //!
+//! `transactions/` has what all of them must know about transactions across shards.
+//!
 //! It does not depend on `cirrus-security`: a restore says what it needs from there in [`SecurityRestore`].
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
@@ -20,6 +22,7 @@ mod log_reader;
 mod past;
 mod restore;
 mod token;
+mod transactions;
 mod user_restore;
 
 pub use backup::BackupSupervisor;
@@ -30,4 +33,5 @@ pub use changes::position::fuzz_position;
 pub use changes::subscription::{HasRoom, Subscription};
 pub use past::Past;
 pub use restore::{ClusterRestore, RestoreProgress, SecurityRestore};
+pub use transactions::torn::TornSearch;
 pub use user_restore::UserRestore;

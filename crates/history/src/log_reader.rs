@@ -5,6 +5,7 @@ use std::sync::Arc;
 use cirrus_archive::ArchivedLog;
 use cirrus_cluster::{ClusterView, ReplicaReader};
 use cirrus_proto::Failure;
+use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{LogCursor, LogSegment};
 
 use crate::backup::archiver::Archivers;
@@ -38,5 +39,31 @@ impl LogReader {
         };
         let (_, archived) = self.archived.insert((target.archive_id, archived));
         archived.read(cursor, since_ms).await?.ok_or(purged)
+    }
+
+    /// Shows the commands after these cursors, through splits, up to all that are acknowledged. May leave out those before `since_ms`.
+    /// Follows only the shards whose cursors are wanted.
+    pub(crate) async fn visit(
+        &mut self,
+        mut cursors: Vec<LogCursor>,
+        since_ms: u64,
+        is_wanted: impl Fn(&LogCursor) -> bool,
+        mut visit: impl FnMut(&LoggedCommand<'_>, &LogCursor) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        while let Some(mut cursor) = cursors.pop() {
+            let last_index = if is_wanted(&cursor) { self.reader.log_end_after(&cursor).await? } else { continue };
+            while cursor.index < last_index && is_wanted(&cursor) {
+                let segment = self.read(&cursor, since_ms).await?;
+                for entry in &segment.entries {
+                    entry.commands(cursor.shard_id).try_for_each(|command| visit(&command, &cursor))?;
+                    cursors.extend(cursor.pass(entry));
+                }
+                cursor.finish(&segment);
+                if segment.last_index == segment.after_index {
+                    self.reader.await_log(&cursor, cursor.index + 1).await?;
+                }
+            }
+        }
+        Ok(())
     }
 }

@@ -10,7 +10,7 @@ use cirrus_cluster::{
     ScheduleRunner, SplitReasons, StatusMetrics, Surveyor, Tasks, TimerRunner, Timers, Trends, Verifier,
 };
 use cirrus_evaluator::Evaluators;
-use cirrus_history::{Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, UserRestore};
+use cirrus_history::{Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, TornSearch, UserRestore};
 use cirrus_proto::Failure;
 use cirrus_replication::Replication;
 use cirrus_security::Security;
@@ -45,6 +45,7 @@ pub struct ClusterNode {
     changes: Arc<ChangeFeed>,
     past: Arc<Past>,
     user_restore: Arc<UserRestore>,
+    torn_search: Arc<TornSearch>,
     cluster_restore: Arc<ClusterRestore>,
     security: Security,
     tasks: Arc<Tasks>,
@@ -109,6 +110,7 @@ impl ClusterNode {
         let changes = ChangeFeed::new(keys.clone(), &cluster, &reader, &archivers);
         let past = Past::new(keys.clone(), &cluster, &reader, &archivers);
         let user_restore = UserRestore::new(keys.clone(), &cluster, &router, &past);
+        let torn_search = TornSearch::new(&reader, &past);
         let lock = RestoreLock::new(&cluster, &surveyor, &editor, &recovery_peers);
         let restored = RestoredSecurity::new(&security, &evaluators);
         let cluster_restore = ClusterRestore::new(stores.clone(), keys, restored, &cluster, &router, &reader, &lock);
@@ -156,6 +158,7 @@ impl ClusterNode {
             changes,
             past,
             user_restore,
+            torn_search,
             cluster_restore,
             security,
             tasks,
@@ -320,6 +323,12 @@ impl ClusterNode {
     #[inline]
     pub fn user_restore(&self) -> &Arc<UserRestore> {
         &self.user_restore
+    }
+
+    /// Returns the part that finds the transactions which a recovery has torn.
+    #[inline]
+    pub fn torn_search(&self) -> &Arc<TornSearch> {
+        &self.torn_search
     }
 
     /// Returns the part that restores a whole cluster.

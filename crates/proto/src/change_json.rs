@@ -28,6 +28,18 @@ impl RequestId {
     }
 }
 
+/// Formats a transaction's id as 16 hexadecimal digits. JSON's numbers could not hold it.
+pub fn transaction_text(transaction_id: u64) -> String {
+    format!("{transaction_id:016x}")
+}
+
+impl Change {
+    /// Returns the id of the transaction across shards of which the change is a part, as text.
+    pub fn transaction(&self) -> Option<String> {
+        (self.transaction_id != 0).then(|| transaction_text(self.transaction_id))
+    }
+}
+
 /// Converts a change to the JSON object that docs/history.md describes.
 pub fn change_to_json(change: &Change) -> Value {
     let (address, is_call) = (change.address.unwrap_or_default(), !change.procedure.is_empty());
@@ -41,6 +53,7 @@ pub fn change_to_json(change: &Change) -> Value {
         "procedure": is_call.then_some(&change.procedure),
         "library_version": is_call.then_some(change.library_version),
         "request_id": change.request_id.as_ref().map(RequestId::to_text),
+        "transaction_id": change.transaction(),
         "keys": change.keys.iter().map(key_to_json).collect::<Value>(),
         "databases": change.databases.iter().map(database_to_json).collect::<Value>(),
     })

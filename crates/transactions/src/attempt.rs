@@ -189,7 +189,11 @@ impl<'a> Attempt<'a> {
                 Err(failure) if self.router.learn_split(&failure) => {}
                 Err(failure) => {
                     if failure.reason == Reason::OutcomeUnknown {
-                        self.receipts.push(LockReceipt { slots: lock.slots, token: 0, buckets: u64::MAX });
+                        self.receipts.push(LockReceipt {
+                            slots: lock.slots,
+                            buckets: u64::MAX,
+                            ..LockReceipt::default()
+                        });
                     }
                     failed = Some(failed.filter(|first| !is_temporary(first)).unwrap_or(failure));
                 }

@@ -125,7 +125,7 @@ impl Completion {
                 Ok(reply::Kind::Released(released)) => unfinished.clock_ms = unfinished.clock_ms.max(released.clock_ms),
                 other => {
                     log_failure(shard_id, "releasing a lock", &other.err().unwrap_or_else(mismatched));
-                    unfinished.receipts.push(LockReceipt { slots: Some(slots), token: 0, buckets });
+                    unfinished.receipts.push(LockReceipt { slots: Some(slots), buckets, ..LockReceipt::default() });
                 }
             }
         }

@@ -100,7 +100,7 @@ impl Resolver {
             transactions.len(),
             transactions.values().map(|(_, age_ms)| *age_ms).max().unwrap_or(0),
         );
-        let receipt = LockReceipt { slots: self.slots_of(shard)?, token: 0, buckets: u64::MAX };
+        let receipt = LockReceipt { slots: self.slots_of(shard)?, buckets: u64::MAX, ..LockReceipt::default() };
         for (transaction_id, (home_slot, _)) in
             transactions.into_iter().filter(|(_, (_, age_ms))| *age_ms >= OVERDUE_MS)
         {

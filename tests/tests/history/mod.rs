@@ -6,5 +6,6 @@ mod a_new_history_reuses_no_numbers;
 mod a_watcher_sees_each_change_once;
 mod any_moment_can_be_restored;
 mod backups_survive_accidents;
+mod no_transaction_is_cut_in_half;
 mod one_user_goes_back_alone;
 mod the_archive_has_no_gaps;

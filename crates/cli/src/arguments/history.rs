@@ -127,6 +127,9 @@ pub(crate) struct RestoreUserArgs {
     /// Leave the user as it is, and store the old data under this name.
     #[arg(long = "as", value_name = "USER")]
     pub(crate) as_user: Option<OsString>,
+    /// Also restore the users who shared transactions with the changes that are undone, their partners, and so on.
+    #[arg(long, conflicts_with = "as_user")]
+    pub(crate) with_partners: bool,
     #[command(flatten)]
     pub(crate) options: CopyOptions,
 }

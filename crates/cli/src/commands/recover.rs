@@ -3,12 +3,15 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use cirrus_client::v1::{RecoverRequest, RecoverResponse, ShardRecovery};
+use bytes::Bytes;
+use cirrus_client::v1::{RecoverRequest, RecoverResponse, RequestId, ShardRecovery, TornTransaction, TornTransactions};
+use cirrus_proto::change_json::transaction_text;
+use cirrus_proto::counted;
 use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global};
 use crate::failure::Outcome;
-use crate::output::{self, time_with_ms};
+use crate::output::{self, cell, time_with_ms};
 
 /// A recovery waits for several elections.
 const TIMEOUT_MIN: Duration = Duration::from_secs(60);
@@ -84,6 +87,7 @@ fn conclusion(answer: &RecoverResponse, is_done: bool) -> String {
         lines.push(
             "Every shard has taken a write again. Writes after the survivors' last changes may be lost.".to_owned(),
         );
+        lines.extend(answer.torn.iter().flat_map(torn_lines));
         let named = if lost.is_empty() { String::new() } else { format!(" ({lost})") };
         lines.push(format!(
             "The lost nodes{named} are removed for good: never start them again. `cirrus cluster add` adds new ones."
@@ -98,6 +102,10 @@ fn conclusion(answer: &RecoverResponse, is_done: bool) -> String {
     }
     lines.push(
         "These shards have no majority. If the missing nodes can be started again, do that: it loses nothing."
+            .to_owned(),
+    );
+    lines.push(
+        "A recovery can lose one side of a transaction across shards, and lists these afterwards. A restore keeps them whole."
             .to_owned(),
     );
     if answer.shards.iter().any(|shard| shard.archive_is_ahead) {
@@ -115,6 +123,53 @@ fn conclusion(answer: &RecoverResponse, is_done: bool) -> String {
         ),
     });
     lines.join("\n")
+}
+
+fn torn_lines(torn: &TornTransactions) -> Vec<String> {
+    let mut lines = Vec::new();
+    if torn.count > 0 {
+        let count = counted(torn.count, "transaction");
+        lines.push(format!("A PART IS LOST OF {count}. Keep this list, and repair these users' data:"));
+    } else if torn.problem.is_empty() {
+        lines.push("No transaction across shards has lost a part.".to_owned());
+    }
+    lines.extend(torn.transactions.iter().map(|one| {
+        let request = one.request_id.as_ref().map_or_else(|| "-".to_owned(), RequestId::to_text);
+        let by = if one.procedure.is_empty() { "-".to_owned() } else { output::on_one_line(&one.procedure) };
+        let (id, time) = (transaction_text(one.transaction_id), time_with_ms(one.committed_at_ms));
+        let (kept, lost) = (names(&one.kept_users).join(", "), names(&one.lost_users).join(", "));
+        format!("  {id}  {time}  {by}  {request}  kept for: {kept}  lost for: {lost}")
+    }));
+    if let more @ 1.. = torn.count.saturating_sub(torn.transactions.len() as u64) {
+        lines.push(format!("  and {more} later ones"));
+    }
+    if !torn.problem.is_empty() {
+        let problem = output::on_one_line(&torn.problem);
+        lines.push(format!("ANY TRANSACTION AFTER THE SURVIVORS' LAST CHANGES MAY HAVE LOST A PART: {problem}."));
+    }
+    lines
+}
+
+fn names(users: &[Bytes]) -> Vec<String> {
+    users.iter().map(|user| cell(user)).collect()
+}
+
+fn torn_object(torn: &TornTransactions) -> Value {
+    let transaction = |one: &TornTransaction| {
+        json!({
+            "transaction_id": transaction_text(one.transaction_id),
+            "committed_at_ms": one.committed_at_ms,
+            "procedure": (!one.procedure.is_empty()).then_some(&one.procedure),
+            "request_id": one.request_id.as_ref().map(RequestId::to_text),
+            "kept_users": names(&one.kept_users),
+            "lost_users": names(&one.lost_users),
+        })
+    };
+    json!({
+        "count": torn.count,
+        "transactions": torn.transactions.iter().map(transaction).collect::<Value>(),
+        "problem": (!torn.problem.is_empty()).then_some(&torn.problem),
+    })
 }
 
 fn object(answer: &RecoverResponse, is_done: bool) -> Value {
@@ -135,5 +190,6 @@ fn object(answer: &RecoverResponse, is_done: bool) -> Value {
         "shards": answer.shards.iter().map(shard).collect::<Value>(),
         "archive_url": answer.archive_url,
         "archive_problem": answer.archive_problem,
+        "torn": answer.torn.as_ref().map(torn_object),
     })
 }

@@ -50,13 +50,13 @@ impl Admin<'_> {
         restored.ok_or_else(|| ClientError::new(Code::Unavailable, "the restore ended before it was done"))
     }
 
-    /// Returns users to a past moment, or copies them, and calls `finished` for each. The client's timeout applies to the node's silence.
+    /// Returns users to a past moment, or copies them. Calls `received` with their partners, and then for each finished user. The client's
+    /// timeout applies to the node's silence.
     pub async fn restore_users(
         self,
         request: RestoreUsersRequest,
-        mut finished: impl FnMut(v1::UserDifference),
+        received: impl FnMut(RestoreUsersResponse),
     ) -> Result<(), ClientError> {
-        let received = |message: RestoreUsersResponse| message.finished.into_iter().for_each(&mut finished);
         self.raw.run_job(RESTORE_USERS, &request, received).await
     }
 }

@@ -287,6 +287,7 @@ impl Recovery {
             was_interrupted,
             catalog_is_behind: earlier.catalog_is_behind || is_lost(found.heads.catalog_index),
             rights_are_behind: earlier.rights_are_behind || is_lost(found.heads.security_index),
+            torn: None,
         }
     }
 

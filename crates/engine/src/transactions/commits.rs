@@ -10,7 +10,9 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Done, ForgetCommit, Release, Resolution, Resolve, StoredCommit, Table};
+use cirrus_proto::internal::v1::{
+    CommandRecord, Done, ForgetCommit, Release, Resolution, Resolve, StoredCommit, Table,
+};
 use cirrus_proto::v1::SlotRange;
 use prost::Message as _;
 
@@ -55,7 +57,11 @@ pub fn release_of(commit: &StoredCommit, slots: SlotRange) -> Release {
         tokens: commit.receipts.iter().map(|receipt| receipt.token).collect(),
         buckets: commit.receipts.iter().fold(0, |buckets, receipt| buckets | receipt.buckets),
         writes: commit.writes.iter().filter(is_there).cloned().collect(),
-        origin: commit.origin.clone(),
+        origin: commit.origin.clone().map(|origin| CommandRecord {
+            committed_at_ms: commit.committed_at_ms,
+            home_slot: commit.home_slot,
+            ..origin
+        }),
         clock_ms: commit.committed_at_ms,
     }
 }

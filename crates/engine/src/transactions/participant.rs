@@ -49,7 +49,12 @@ pub fn lock(command: &Lock, token: u64, tx: &mut Transaction<'_>) -> Result<Lock
     let owners = owners.filter_map(|(table, key)| Some(Bytes::from(owner_of(table, key, false)?.into_owned())));
     let names: BTreeSet<Bytes> = command.users.iter().cloned().chain(owners).collect();
     Ok(Locked {
-        receipt: (buckets != 0).then_some(LockReceipt { slots: command.slots, token, buckets }),
+        receipt: (buckets != 0).then_some(LockReceipt {
+            slots: command.slots,
+            token,
+            buckets,
+            locked_at_ms: tx.now_ms(),
+        }),
         revision: tx.head().revision,
         clock_ms: tx.now_ms(),
         users: names.into_iter().map(|name| LockedUser { name, ..LockedUser::default() }).collect(),

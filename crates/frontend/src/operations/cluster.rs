@@ -52,5 +52,12 @@ operations! {
     "Cluster/FinalizeUpgrade": v1::FinalizeUpgradeRequest => one v1::FinalizeUpgradeResponse, Need::RightOrFirstAdministrator(Action::Cluster),
         |front, context, request| front.node.placement().finalize_upgrade(request, context.deadline).await;
     "Cluster/Recover": v1::RecoverRequest => one v1::RecoverResponse, Need::LocalRight(Action::Cluster),
-        |front, context, request| front.node.recovery().recover(request, context.deadline).await;
+        |front, context, request| {
+            let has_consent = request.accept_data_loss;
+            let mut response = front.node.recovery().recover(request, context.deadline).await?;
+            if has_consent && (response.was_interrupted || !response.shards.is_empty()) {
+                response.torn = Some(front.node.torn_search().find(&response, context.deadline).await);
+            }
+            Ok(response)
+        };
 }

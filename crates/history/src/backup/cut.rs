@@ -27,7 +27,8 @@ pub(super) fn until_ms(part: &ShardBackup) -> u64 {
 impl Cut {
     pub(super) fn new(number: u64, parts: &[ShardBackup], now_ms: u64) -> Cut {
         let times = parts.iter().flat_map(|part| [until_ms(part), end_of(part).clock_ms]);
-        let at_ms = times.filter(|time_ms| *time_ms <= now_ms + AHEAD_MS_MAX).max().unwrap_or(now_ms);
+        // Even the shard with the latest clock is archived once more. It may have committed what another shard's base already shows.
+        let at_ms = times.filter(|time_ms| *time_ms <= now_ms + AHEAD_MS_MAX).max().unwrap_or(now_ms) + 1;
         Cut { number, at_ms, included: parts.iter().map(end_of).collect() }
     }
 
@@ -38,7 +39,7 @@ impl Cut {
             end_of(part).slots == included.slots && (copied_until..=end_of(part).index).contains(&included.index)
         };
         (number, parts.len()) == (self.number, self.included.len())
-            && self.at_ms <= now_ms + AHEAD_MS_MAX
+            && self.at_ms <= now_ms + AHEAD_MS_MAX + 1
             && parts.iter().zip(&self.included).all(continues)
     }
 
@@ -78,13 +79,13 @@ mod tests {
         let later = vec![part(9, 2550, 2600), part(8, 2400, 2600)];
         assert!(cut.fits(1, &later, 2700) && !cut.fits(2, &later, 2700) && !cut.fits(1, &later[..1], 2700));
         let manifest = cut.manifest(later).unwrap();
-        assert_eq!((manifest.at_ms, manifest.shards[0].included.unwrap().index), (2400, 6));
+        assert_eq!((manifest.at_ms, manifest.shards[0].included.unwrap().index), (2401, 6));
     }
 
     #[test]
     fn a_shard_whose_clock_is_a_day_ahead_neither_delays_the_backup_nor_loses_changes() {
         let cut = Cut::new(1, &[part(6, 86_400_000, 1000), part(8, 900, 2000)], 2100);
         let manifest = cut.manifest(vec![part(9, 86_400_500, 2200), part(8, 900, 2200)]).unwrap();
-        assert_eq!((manifest.at_ms, manifest.shards[0].included.unwrap().index), (2000, 9));
+        assert_eq!((manifest.at_ms, manifest.shards[0].included.unwrap().index), (2001, 9));
     }
 }

@@ -140,6 +140,7 @@ impl Filter {
             keys,
             databases,
             restored_to: record.restored_to,
+            transaction_id: record.transaction_id,
         }))
     }
 

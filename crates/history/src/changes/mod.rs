@@ -31,6 +31,7 @@ use cirrus_proto::v1::{FollowRequest, SlotRange};
 use self::filter::Filter;
 use self::subscription::{Beginning, HasRoom, Sources, Subscription};
 use crate::backup::archiver::Archivers;
+use crate::transactions::releases::await_releases;
 
 /// Begins streams of changes.
 pub struct ChangeFeed {
@@ -53,7 +54,7 @@ impl ChangeFeed {
     /// stream's messages are small, and large changes wait.
     ///
     /// # Errors
-    /// INVALID_FIELD, HISTORY_PURGED, NO_LEADER, ARCHIVE_UNAVAILABLE; CHANGE_REFUSED at the first feature level.
+    /// INVALID_FIELD, HISTORY_PURGED, NO_LEADER, DEADLINE_EXCEEDED, ARCHIVE_UNAVAILABLE; CHANGE_REFUSED at the first feature level.
     pub async fn follow(
         &self,
         request: FollowRequest,
@@ -71,6 +72,9 @@ impl ChangeFeed {
             (Filter::new(&request, has_databases, holder, cluster.sql_limits())?, self.sources.branch()?);
         let slot = filter.slot();
         let is_wanted = move |slots: SlotRange| slot.is_none_or(|slot| slots.covers(slot));
+        if request.until_now {
+            await_releases(cluster, reader, is_wanted, u64::MAX).await?;
+        }
         let beginning = match request.start {
             Some(Start::Position(text)) if !text.is_empty() => {
                 let position = position::decode(&text, &branch, slot.unwrap_or(SlotRange::ALL))?;

@@ -12,6 +12,8 @@ use cirrus_proto::internal::v1::{Chunk, Effect, LogCursor, Table};
 use cirrus_proto::v1::{Cause, Moment, SlotRange};
 use cirrus_proto::{Failure, Reason};
 
+use crate::transactions::ledger::Ledger;
+
 /// Maximum size of an excerpt, in bytes. Each pair counts as its own size plus `PAIR_BYTES`.
 const BYTES_MAX: usize = 256 << 20;
 const PAIR_BYTES: usize = 128;
@@ -84,6 +86,16 @@ impl Excerpt {
     pub(crate) fn owners_in(&self, slots: Option<SlotRange>) -> Vec<Bytes> {
         let owners = self.owners.iter().filter(|(_, owner)| slots.is_some_and(|slots| slots.covers(owner.slot)));
         owners.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Whether an owner is in these slots.
+    pub(crate) fn has_owner_in(&self, slots: SlotRange) -> bool {
+        self.owners.values().any(|owner| slots.covers(owner.slot))
+    }
+
+    /// Whether a transaction that has committed by the excerpt's moments may still have to apply its writes to an owner.
+    pub(crate) fn awaits_release(&self, ledger: &Ledger, cursor: &LogCursor) -> bool {
+        ledger.locks_on(|slot| cursor.follows(slot) && self.has_owner_in(slot), self.latest_ms()).next().is_some()
     }
 
     pub(crate) fn earliest_ms(&self) -> u64 {

@@ -4,7 +4,7 @@ pub(crate) mod excerpt;
 
 use std::sync::Arc;
 
-use cirrus_archive::{base_of, end_of};
+use cirrus_archive::{Archive, base_of, end_of};
 use cirrus_cluster::{ClusterView, ReplicaReader};
 use cirrus_encryption::Keys;
 use cirrus_engine::{View as _, check_key, named_database};
@@ -22,6 +22,8 @@ use self::excerpt::{Excerpt, live_value};
 use crate::backup::archiver::Archivers;
 use crate::changes::filter::pair_of;
 use crate::log_reader::LogReader;
+use crate::transactions::ledger::Ledger;
+use crate::transactions::releases::await_releases;
 
 /// A caller's clock may be this far ahead.
 const FUTURE_MS_MAX: u64 = 2000;
@@ -50,7 +52,7 @@ impl Past {
     /// Returns a key's value at a past moment.
     ///
     /// # Errors
-    /// INVALID_FIELD, HISTORY_PURGED, ARCHIVE_UNAVAILABLE, ARCHIVE_DAMAGED, NO_LEADER.
+    /// INVALID_FIELD, HISTORY_PURGED, ARCHIVE_UNAVAILABLE, ARCHIVE_DAMAGED, NO_LEADER, DEADLINE_EXCEEDED.
     pub async fn get_past(&self, request: HistoryGetRequest) -> Result<HistoryGetResponse, Failure> {
         let (key, moment) = (request.key, self.checked_moment(request.moment)?);
         check_key(&key, &self.cluster.limits())?;
@@ -96,13 +98,31 @@ impl Past {
         Ok(moment)
     }
 
-    /// Fills an excerpt from the last backup before its moments.
-    pub(crate) async fn read_past(&self, excerpt: &mut Excerpt) -> Result<(), Failure> {
+    /// Returns the cluster's archive.
+    pub(crate) async fn archive(&self) -> Result<Archive, Failure> {
         self.cluster.check_has_history()?;
         let no_archive =
             || Failure::new(Reason::HistoryPurged, "the cluster has no archive: `cirrus backup create URL` begins one");
-        let archive =
-            self.archivers.archiver(self.cluster.backups().archive().ok_or_else(no_archive)?).checked().await?;
+        self.archivers.archiver(self.cluster.backups().archive().ok_or_else(no_archive)?).checked().await
+    }
+
+    pub(crate) fn log_reader(&self) -> LogReader {
+        LogReader::new(&self.cluster, &self.reader, &self.archivers)
+    }
+
+    /// Waits until the logs have all writes to the wanted slots that were committed up to a time.
+    pub(crate) async fn await_releases(
+        &self,
+        is_wanted: impl Fn(SlotRange) -> bool,
+        until_ms: u64,
+    ) -> Result<(), Failure> {
+        await_releases(&self.cluster, &self.reader, is_wanted, until_ms).await
+    }
+
+    /// Fills an excerpt from the last backup before its moments.
+    pub(crate) async fn read_past(&self, excerpt: &mut Excerpt) -> Result<(), Failure> {
+        let archive = self.archive().await?;
+        self.await_releases(|slots| excerpt.has_owner_in(slots), excerpt.latest_ms()).await?;
         for shard in archive.manifest_until(excerpt.earliest_ms()).await?.shards {
             let (base, start) = base_of(&shard);
             if excerpt.owners_in(start.slots).is_empty() {
@@ -110,21 +130,25 @@ impl Past {
             }
             // The chunks may be newer than `start`.
             self.reader.check_fits_log(&end_of(&shard)).await?;
+            let mut ledger = Ledger::default();
             for chunk in &base.chunks {
-                let pairs = if excerpt.may_need(chunk) { archive.read_chunk(&base, chunk).await? } else { continue };
+                let is_needed = excerpt.may_need(chunk) || Ledger::may_have_locks(chunk);
+                let pairs = if is_needed { archive.read_chunk(&base, chunk).await? } else { continue };
+                ledger.apply(&pairs)?;
                 for pairs in pairs.chunks(PAIRS_PER_YIELD) {
                     excerpt.apply(pairs, None, &start, &self.keys)?;
                     tokio::task::yield_now().await;
                 }
             }
-            self.replay(excerpt, vec![start]).await?;
+            self.replay_with(excerpt, vec![(start, ledger)]).await?;
         }
         Ok(())
     }
 
     /// Fills an excerpt of whole users, whose moments must lie after everything. Returns the cursors from which [`Self::replay`] goes on.
     pub(crate) async fn read_present(&self, excerpt: &mut Excerpt) -> Result<Vec<LogCursor>, Failure> {
-        let starts = self.reader.log_ends(|slots| !excerpt.owners_in(Some(slots)).is_empty()).await?;
+        self.await_releases(|slots| excerpt.has_owner_in(slots), u64::MAX).await?;
+        let starts = self.reader.log_ends(|slots| excerpt.has_owner_in(slots)).await?;
         for (start, table) in starts
             .iter()
             .flat_map(|start| cirrus_engine::tables::with_user_data().map(move |table| (*start, table)))
@@ -158,15 +182,24 @@ impl Past {
         Ok(end.before_gap(cursor.shard_id, cursor.index).is_some_and(|before| at_ms <= before.until_ms))
     }
 
-    /// Applies the log after these cursors, through splits, up to the excerpt's moments or to all acknowledged changes. Returns the new
-    /// cursors.
+    /// Applies the log after these cursors, through splits, up to all acknowledged changes. Returns the new cursors.
     pub(crate) async fn replay(
         &self,
         excerpt: &mut Excerpt,
-        mut cursors: Vec<LogCursor>,
+        cursors: Vec<LogCursor>,
     ) -> Result<Vec<LogCursor>, Failure> {
-        let (mut reader, mut reached) = (LogReader::new(&self.cluster, &self.reader, &self.archivers), Vec::new());
-        while let Some(mut cursor) = cursors.pop() {
+        self.replay_with(excerpt, cursors.into_iter().map(|cursor| (cursor, Ledger::default())).collect()).await
+    }
+
+    /// Like [`Self::replay`], but stops after the excerpt's moments, once the owners' locks from before them are released. Each cursor
+    /// comes with its shard's locks.
+    async fn replay_with(
+        &self,
+        excerpt: &mut Excerpt,
+        mut cursors: Vec<(LogCursor, Ledger)>,
+    ) -> Result<Vec<LogCursor>, Failure> {
+        let (mut reader, mut reached) = (self.log_reader(), Vec::new());
+        while let Some((mut cursor, mut ledger)) = cursors.pop() {
             if excerpt.owners_in(cursor.slots).is_empty() {
                 continue;
             }
@@ -174,7 +207,9 @@ impl Past {
             'shard: while cursor.index < last_index && !excerpt.owners_in(cursor.slots).is_empty() {
                 let segment = match reader.read(&cursor, 0).await {
                     Err(failure)
-                        if failure.is_only_purged() && self.is_gap_after(excerpt.latest_ms(), &cursor).await? =>
+                        if failure.is_only_purged()
+                            && !excerpt.awaits_release(&ledger, &cursor)
+                            && self.is_gap_after(excerpt.latest_ms(), &cursor).await? =>
                     {
                         break;
                     }
@@ -182,12 +217,13 @@ impl Past {
                 };
                 for entry in &segment.entries {
                     for command in entry.commands(cursor.shard_id) {
-                        if excerpt.ends_before(&command) {
+                        if excerpt.ends_before(&command) && !excerpt.awaits_release(&ledger, &cursor) {
                             break 'shard;
                         }
+                        ledger.apply(command.effects)?;
                         excerpt.apply(command.effects, Some(&command), &cursor, &self.keys)?;
                     }
-                    cursors.extend(cursor.pass(entry));
+                    cursors.extend(cursor.pass(entry).map(|child| (child, ledger.clone())));
                 }
                 cursor.finish(&segment);
                 if segment.last_index == segment.after_index {

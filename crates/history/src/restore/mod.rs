@@ -2,10 +2,15 @@
 //!
 //! Keys and pages go to the shards that have their slots now, as they are read. Sessions, the progress of schedules and the catalog's
 //! definitions are collected in memory, and loaded last. While the layout names a restore, the shards refuse all other requests.
+//!
+//! No transaction is cut in half. The logs are loaded up to shortly before the wanted moment, `survey` reads what follows, and `cut` decides
+//! where each log ends, and which writes of committed transactions must still be applied.
 
+mod cut;
 mod erasures;
 mod loader;
 mod plan;
+mod survey;
 mod timers;
 
 use std::sync::Arc;
@@ -16,27 +21,31 @@ use cirrus_archive::{ArchivedLog, Stores, base_of};
 use cirrus_cluster::{ClusterView, REQUEST_TIMEOUT, ReplicaReader, RestoreLock, Router};
 use cirrus_encryption::Keys;
 use cirrus_engine::tables::{self, Restore, UserData, is_definition};
-use cirrus_engine::{MemoryView, ShardHead, effect, revisions, schedules, sessions};
+use cirrus_engine::{MemoryView, ShardHead, effect, restoring, revisions, schedules, sessions};
 use cirrus_evaluator::catalog::{self};
 use cirrus_proto::internal::v1::effect::Change;
 use cirrus_proto::internal::v1::{
     Effect, LogCursor, ReadState, SecurityRecord, ShardBackup, StoredAccess, StoredEncryption, Table,
 };
-use cirrus_proto::v1::{Origin, RestoreRequest, SlotRange};
+use cirrus_proto::v1::{ChangeAddress, Origin, RestoreRequest, SlotRange};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
+use self::cut::{next_address, unreleased_writes};
 use self::erasures::latest_erasures;
 use self::loader::Loader;
 use self::plan::RestorePlan;
+use self::survey::{Needs, Survey};
 use crate::past::excerpt::keep;
 use crate::token::new_token;
+use crate::transactions::ledger::Ledger;
 
 const SHARDS_AT_ONCE: usize = 4;
 /// For the sessions of one shard. It is far above their usual size, since a backup that exceeds it cannot be restored.
 const COLLECTED_BYTES_MAX: usize = 2 << 30;
+const TORN_IDS_MAX: usize = 100;
 
 /// How far a restore is.
 #[derive(Debug, Default)]
@@ -54,6 +63,9 @@ struct Collected {
     data: MemoryView,
     bytes: usize,
     revision: u64,
+    ledger: Ledger,
+    /// Collected until the survey takes them.
+    needs: Option<Needs>,
 }
 
 /// What a restore needs from the node's rights and keys.
@@ -125,29 +137,29 @@ impl ClusterRestore {
         self.keys.ring().map_err(with_cause)?;
         let plan = RestorePlan::new(&self.stores, &request).await?;
         let token = self.close_for_restore().await?;
-        let mut timer_count = 0;
         let loading = async {
-            self.load(&plan, token, progress).await?;
+            let origin = self.load(&plan, token, progress).await?;
             let loader = Loader::new(&self.router, token)?;
-            timer_count = timers::count_and_pause(&self.reader, &self.keys, loader, request.pause_timers).await?;
+            let timer_count = timers::count_and_pause(&self.reader, &self.keys, loader, request.pause_timers).await?;
             if timer_count > 0 {
-                self.cluster.check_feature_level(cirrus_proto::feature_level::TRANSACTIONS)
-            } else {
-                Ok(())
+                self.cluster.check_feature_level(cirrus_proto::feature_level::TRANSACTIONS)?;
             }
+            Ok(Origin { timer_count, ..origin })
         };
         let loaded = tokio::select! {
             loaded = loading => loaded,
             () = cancelled => Err(Failure::new(Reason::ChangeRefused, "the restore was cancelled")),
         };
-        if let Err(failure) = loaded {
-            let outcome = match self.clear(token, 0).await {
-                Ok(()) => "The cluster is empty again".to_owned(),
-                Err(other) => format!("The cluster could not be emptied ({}): repeat the restore", other.message),
-            };
-            return Err(Failure { message: format!("{}. {outcome}", failure.message), ..failure });
-        }
-        let origin = Origin { timer_count, ..plan.origin };
+        let origin = match loaded {
+            Ok(origin) => origin,
+            Err(failure) => {
+                let outcome = match self.clear(token, 0).await {
+                    Ok(()) => "The cluster is empty again".to_owned(),
+                    Err(other) => format!("The cluster could not be emptied ({}): repeat the restore", other.message),
+                };
+                return Err(Failure { message: format!("{}. {outcome}", failure.message), ..failure });
+            }
+        };
         self.lock.change_token(token, 0, Some(origin.clone())).await?;
         Ok(origin)
     }
@@ -196,7 +208,7 @@ impl ClusterRestore {
         Ok(())
     }
 
-    async fn load(&self, plan: &RestorePlan, token: u64, progress: &RestoreProgress) -> Result<(), Failure> {
+    async fn load(&self, plan: &RestorePlan, token: u64, progress: &RestoreProgress) -> Result<Origin, Failure> {
         if self.keys.encrypts() {
             self.security.inherit_key_ring(&latest_erasures(&plan.archive).await?).await?;
         }
@@ -204,11 +216,9 @@ impl ClusterRestore {
         progress
             .total_bytes
             .store(bases.flat_map(|base| &base.chunks).map(|chunk| chunk.bytes).sum(), Ordering::Relaxed);
-        let loading: Vec<_> =
-            plan.manifest.shards.iter().map(|shard| self.load_shard(plan, shard, token, progress)).collect();
-        let collected: Vec<Collected> =
-            futures::stream::iter(loading).buffer_unordered(SHARDS_AT_ONCE).try_concat().await?;
-        let known_revision = collected.iter().map(|shard| shard.revision).max().unwrap_or(0);
+        let (collected, origin) = self.load_to_cut(plan, token, progress).await?;
+        let known_revision = self.finish_transactions(&collected, token).await?;
+        let known_revision = collected.iter().map(|shard| shard.revision).fold(known_revision, u64::max);
         let revision = revisions::above_lost_writes(known_revision, self.cluster.now_ms());
         let catalog = collected.iter().find(|shard| shard.cursor.shard_id == CATALOG_SHARD);
         let catalog =
@@ -253,14 +263,45 @@ impl ClusterRestore {
         }
         let catalog_index = loader.send(CATALOG_SHARD, 0).await?;
         self.router.fence(catalog_index, Instant::now() + REQUEST_TIMEOUT).await?;
-        match access.version {
-            0 => Ok(()),
-            _ => self.security.restore_access(&access, Instant::now() + REQUEST_TIMEOUT).await,
+        if access.version != 0 {
+            self.security.restore_access(&access, Instant::now() + REQUEST_TIMEOUT).await?;
         }
+        Ok(origin)
     }
 
-    /// Loads a shard of the backup, and the shards that were split off it afterwards.
-    async fn load_shard(
+    /// Loads the bases and the logs. Returns the old shards at the cut, and what the cut amounts to.
+    async fn load_to_cut(
+        &self,
+        plan: &RestorePlan,
+        token: u64,
+        progress: &RestoreProgress,
+    ) -> Result<(Vec<Collected>, Origin), Failure> {
+        let loading: Vec<_> =
+            plan.manifest.shards.iter().map(|shard| self.load_settled(plan, shard, token, progress)).collect();
+        let mut settled: Vec<Collected> =
+            futures::stream::iter(loading).buffer_unordered(SHARDS_AT_ONCE).try_concat().await?;
+        let mut survey = Survey::default();
+        for shard in &mut settled {
+            let backed_up_ms = plan.backed_up(shard.cursor.shard_id).map_or(0, |included| included.clock_ms);
+            let loaded_ms = plan.settled_ms().max(backed_up_ms).max(shard.cursor.clock_ms);
+            survey.add_loaded(&shard.cursor, loaded_ms, &shard.ledger, shard.needs.take().unwrap_or_default());
+            survey.read(plan, shard.cursor, shard.ledger.clone()).await?;
+        }
+        let cut = survey.cut();
+        let to_cut = |_| |address, _| cut.ends.include(address);
+        let loading: Vec<_> = settled.into_iter().map(|shard| self.load_log(plan, shard, token, to_cut)).collect();
+        let collected = futures::stream::iter(loading).buffer_unordered(SHARDS_AT_ONCE).try_concat().await?;
+        let origin = Origin {
+            at_ms: plan.origin.at_ms.min(cut.complete_until_ms),
+            torn_transaction_count: cut.torn.len() as u64,
+            torn_transaction_ids: cut.torn.iter().copied().take(TORN_IDS_MAX).collect(),
+            ..plan.origin.clone()
+        };
+        Ok((collected, origin))
+    }
+
+    /// Loads a shard of the backup, and its log as far as no cut can leave it out.
+    async fn load_settled(
         &self,
         plan: &RestorePlan,
         shard: &ShardBackup,
@@ -268,35 +309,37 @@ impl ClusterRestore {
         progress: &RestoreProgress,
     ) -> Result<Vec<Collected>, Failure> {
         let ((base, cursor), mut loader) = (base_of(shard), Loader::new(&self.router, token)?);
-        let mut first = Collected { cursor, ..Collected::default() };
+        let mut first = Collected { cursor, needs: Some(Needs::after(plan.settled_ms())), ..Collected::default() };
         for chunk in &base.chunks {
             first.take(&plan.archive.read_chunk(&base, chunk).await?, &self.keys, &mut loader).await?;
             loader.flush().await?;
             progress.read_bytes.fetch_add(chunk.bytes, Ordering::Relaxed);
         }
+        self.load_log(plan, first, token, |shard_id| plan.includes(shard_id, plan.settled_ms())).await
+    }
+
+    /// Loads a shard's log, and those of the shards that were split off it. `test_for` returns a test for a shard's commands with their
+    /// times. The log ends at the first one that fails it.
+    async fn load_log<Includes: Fn(ChangeAddress, u64) -> bool>(
+        &self,
+        plan: &RestorePlan,
+        first: Collected,
+        token: u64,
+        test_for: impl Fn(u32) -> Includes,
+    ) -> Result<Vec<Collected>, Failure> {
+        let mut loader = Loader::new(&self.router, token)?;
         let (mut open, mut done, mut log) = (vec![first], Vec::new(), ArchivedLog::new(plan.archive.clone()));
         while let Some(mut shard) = open.pop() {
-            let (shard_id, includes) = (shard.cursor.shard_id, plan.includes(shard.cursor.shard_id));
-            'log: while !plan.ends_at(&shard.cursor) {
-                let segment = match log.read(&shard.cursor, 0).await {
-                    Ok(Some(segment)) => segment,
-                    Ok(None) | Err(Failure { reason: Reason::HistoryPurged, .. })
-                        if plan.ends_before_gap(&shard.cursor) =>
-                    {
-                        break;
-                    }
-                    Ok(None) => {
-                        plan.check_last(&shard.cursor)?;
-                        break;
-                    }
-                    Err(failure) => return Err(with_remedy(failure)),
-                };
+            let (shard_id, includes) = (shard.cursor.shard_id, test_for(shard.cursor.shard_id));
+            'log: while includes(next_address(&shard.cursor), shard.cursor.clock_ms) {
+                let Some(segment) = plan.read(&mut log, &shard.cursor).await? else { break };
                 for entry in &segment.entries {
                     for command in entry.commands(shard_id).collect::<Vec<_>>() {
-                        if !includes(&command) {
+                        if !includes(command.address, command.at_ms) {
                             break 'log;
                         }
                         shard.take(command.effects, &self.keys, &mut loader).await?;
+                        shard.needs.as_mut().map(|needs| needs.add_release(&command, None)).transpose()?;
                     }
                     // The last effect stores the head, whose revision also counts the values that were deleted since.
                     let effects = entry.proposal.as_ref().map_or(&[][..], |proposal| &proposal.effects);
@@ -313,15 +356,20 @@ impl ClusterRestore {
         }
         Ok(done)
     }
-}
 
-fn with_remedy(failure: Failure) -> Failure {
-    let remedy = if failure.reason == Reason::HistoryPurged {
-        ". Choose an earlier time, or a backup by its number"
-    } else {
-        ""
-    };
-    Failure { message: format!("{}{remedy}", failure.message), ..failure }
+    /// Applies the writes that committed transactions had not released at the cut. Returns the highest of their versions.
+    async fn finish_transactions(&self, collected: &[Collected], token: u64) -> Result<u64, Failure> {
+        let (mut loader, mut revision) = (Loader::new(&self.router, token)?, 0);
+        let shards: Vec<_> = collected.iter().filter_map(|shard| Some((shard.cursor.slots?, &shard.ledger))).collect();
+        for (slot, write) in unreleased_writes(&shards) {
+            let opened = self.keys.open_effect(write).map_err(with_key_ring)?;
+            if opened.table() == Table::Data {
+                revision = revision.max(restoring::value_of(&opened)?.map_or(0, |value| value.version));
+            }
+            loader.push(loader.map.find(slot.first).0, opened.into_owned()).await?;
+        }
+        loader.flush().await.map(|()| revision)
+    }
 }
 
 fn with_key_ring(failure: Failure) -> Failure {
@@ -332,6 +380,8 @@ fn with_key_ring(failure: Failure) -> Failure {
 
 impl Collected {
     async fn take(&mut self, effects: &[Effect], keys: &Keys, loader: &mut Loader<'_>) -> Result<(), Failure> {
+        self.ledger.apply(effects)?;
+        self.needs.as_mut().map(|needs| needs.add_commits(effects, None)).transpose()?;
         for effect in effects {
             let unknown = || Failure::new(Reason::ArchiveDamaged, "the archive has a table that this version lacks");
             let (slot, is_kept) = match tables::describe(effect.table()).ok_or_else(unknown)?.restore {

@@ -2,10 +2,14 @@
 
 use cirrus_archive::{Archive, ArchivedLog, Stores, end_of, included_by};
 use cirrus_proto::history::LoggedCommand;
-use cirrus_proto::internal::v1::{ArchiveEnd, LogCursor, Manifest};
+use cirrus_proto::internal::v1::{ArchiveEnd, LogCursor, LogSegment, Manifest};
 use cirrus_proto::v1::restore_request::Until;
-use cirrus_proto::v1::{Moment, Origin, RequestId, RestoreRequest};
+use cirrus_proto::v1::{ChangeAddress, Moment, Origin, RequestId, RestoreRequest};
 use cirrus_proto::{Failure, Reason, time_with_ms};
+
+/// How far a restore may move its cut from the wanted moment, in either direction, to keep transactions whole. This is well above the
+/// distance between the clocks of two nodes.
+pub(super) const LEEWAY_MS: u64 = 5000;
 
 pub(super) struct RestorePlan {
     pub(super) archive: Archive,
@@ -60,6 +64,7 @@ impl RestorePlan {
             url: archive.url().to_owned(),
             backup_number: manifest.number,
             at_ms: until_ms.min(latest_ms),
+            ..Origin::default()
         };
         Ok(RestorePlan { archive, manifest, origin, end, stop })
     }
@@ -68,31 +73,65 @@ impl RestorePlan {
         self.manifest.shards.iter().map(end_of).find(|end| end.shard_id == shard_id).map_or(0, |end| end.index)
     }
 
-    /// Returns a test for the commands of one shard that the restore includes.
-    pub(super) fn includes(&self, shard_id: u32) -> impl Fn(&LoggedCommand<'_>) -> bool + use<> {
-        let (stop, at_ms, backup_end) = (self.stop, self.manifest.at_ms, self.backup_end(shard_id));
-        let included = self.manifest.shards.iter().map(included_by).find(|included| included.shard_id == shard_id);
-        move |command| match stop {
-            _ if included.is_some_and(|included| command.address.index <= included.index) => true,
-            Stop::AtBackup => command.address.index <= backup_end && command.at_ms <= at_ms,
-            Stop::At(moment) => moment.includes(command),
+    /// Returns the place in a shard's log up to which the backup cannot leave anything out. A shard that was split off later has none.
+    pub(super) fn backed_up(&self, shard_id: u32) -> Option<LogCursor> {
+        self.manifest.shards.iter().map(included_by).find(|included| included.shard_id == shard_id)
+    }
+
+    /// Returns the time up to which every shard's changes are restored, wherever the transactions make the cut lie.
+    pub(super) fn settled_ms(&self) -> u64 {
+        self.origin.at_ms.saturating_sub(LEEWAY_MS)
+    }
+
+    /// Returns a test for the commands of one shard, with their times, that are before the wanted moment and not after `latest_ms`.
+    pub(super) fn includes(&self, shard_id: u32, latest_ms: u64) -> impl Fn(ChangeAddress, u64) -> bool + use<> {
+        let (stop, backup_ms, backup_end) = (self.stop, self.manifest.at_ms, self.backup_end(shard_id));
+        let backed_up = self.backed_up(shard_id);
+        move |address, at_ms| match stop {
+            _ if backed_up.is_some_and(|included| address.index <= included.index) => true,
+            _ if at_ms > latest_ms => false,
+            Stop::AtBackup => address.index <= backup_end && at_ms <= backup_ms,
+            Stop::At(moment) => moment.includes_change(address, at_ms),
             Stop::AtArchiveEnd => true,
         }
     }
 
+    /// Whether a command must be left out even if a transaction needs it.
+    pub(super) fn forbids(&self, address: ChangeAddress) -> bool {
+        match self.stop {
+            Stop::AtBackup => address.index > self.backup_end(address.shard_id),
+            Stop::At(Moment { before: Some(before), .. }) => {
+                before.shard_id == address.shard_id && (before.index, before.number) <= (address.index, address.number)
+            }
+            Stop::At(_) | Stop::AtArchiveEnd => false,
+        }
+    }
+
+    /// Returns the next entries after a cursor; `None` if the log ends there, and has all that the wanted moment needs.
+    pub(super) async fn read(&self, log: &mut ArchivedLog, cursor: &LogCursor) -> Result<Option<LogSegment>, Failure> {
+        if self.ends_at(cursor) {
+            return Ok(None);
+        }
+        match log.read(cursor, 0).await {
+            Ok(None) | Err(Failure { reason: Reason::HistoryPurged, .. }) if self.ends_before_gap(cursor) => Ok(None),
+            Ok(None) => self.check_last(cursor).map(|()| None),
+            other => other.map_err(with_remedy),
+        }
+    }
+
     /// Whether a shard's log need not be read any further.
-    pub(super) fn ends_at(&self, cursor: &LogCursor) -> bool {
+    fn ends_at(&self, cursor: &LogCursor) -> bool {
         matches!(self.stop, Stop::AtBackup) && cursor.index >= self.backup_end(cursor.shard_id)
     }
 
     /// Whether the cursor is at a gap that began after the wanted moment.
-    pub(super) fn ends_before_gap(&self, cursor: &LogCursor) -> bool {
+    fn ends_before_gap(&self, cursor: &LogCursor) -> bool {
         let before = self.end.before_gap(cursor.shard_id, cursor.index);
         matches!((self.stop, before), (Stop::At(moment), Some(before)) if moment.at_ms <= before.until_ms)
     }
 
     /// Checks that nothing is missing if a shard's segments end at this cursor.
-    pub(super) fn check_last(&self, cursor: &LogCursor) -> Result<(), Failure> {
+    fn check_last(&self, cursor: &LogCursor) -> Result<(), Failure> {
         let (shard_id, end) = (cursor.shard_id, self.end.shards.get(&cursor.shard_id).copied().unwrap_or_default());
         if let Some(before) = self.end.before_gap(shard_id, cursor.index) {
             let (url, time) = (self.archive.url(), time_with_ms(before.until_ms));
@@ -114,6 +153,15 @@ impl RestorePlan {
     }
 }
 
+fn with_remedy(failure: Failure) -> Failure {
+    let remedy = if failure.reason == Reason::HistoryPurged {
+        ". Choose an earlier time, or a backup by its number"
+    } else {
+        ""
+    };
+    Failure { message: format!("{}{remedy}", failure.message), ..failure }
+}
+
 fn not_reached(archive: &Archive, until_ms: u64) -> Failure {
     let text = format!(
         "{} is only complete up to {}. Choose an earlier time, or none to restore everything that is there",
@@ -123,7 +171,7 @@ fn not_reached(archive: &Archive, until_ms: u64) -> Failure {
     Failure::new(Reason::HistoryPurged, text)
 }
 
-/// Searches the archived log for a request, from the newest backup to the oldest.
+/// Searches the archived log for a request, from the newest backup to the oldest. For a transaction across shards, finds its commit.
 async fn moment_before(archive: &Archive, id: &RequestId) -> Result<Moment, Failure> {
     cirrus_engine::sessions::check_request_id(id)?;
     let mut searched: Vec<LogCursor> = Vec::new();
@@ -141,7 +189,9 @@ async fn moment_before(archive: &Archive, id: &RequestId) -> Result<Moment, Fail
                 };
                 for entry in &segment.entries {
                     let is_it = |command: &LoggedCommand<'_>| {
-                        command.record.sequence == id.sequence && command.record.client_id == id.client_id
+                        !command.is_release()
+                            && command.record.sequence == id.sequence
+                            && command.record.client_id == id.client_id
                     };
                     if let Some(command) = entry.commands(cursor.shard_id).find(is_it) {
                         return Ok(Moment::just_before(command.address, command.at_ms));

@@ -4,7 +4,11 @@
 //! 1. stages the pages of the databases that differ,
 //! 2. asks the leader to notice changes to the user (the guard), and reads the log up to there,
 //! 3. publishes the keys and switches the databases, in one log entry. If the leader has noticed a change, it begins again at step 2.
+//!
+//! Before that, `partners` finds the users who have shared transactions with the changes that are undone.
 
+mod partners;
+mod shared_commands;
 mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -18,18 +22,21 @@ use cirrus_machine::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
 use cirrus_proto::internal::v1::{Command, LogCursor, RestoreUser};
-use cirrus_proto::v1::{Moment, RestoreUsersRequest, RestoreUsersResponse, UserDifference, UserToRestore};
+use cirrus_proto::v1::{Moment, Partners, RestoreUsersRequest, RestoreUsersResponse, UserDifference, UserToRestore};
 use cirrus_proto::{Advice, Failure, Reason};
 use cirrus_sql::DatabaseId;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use self::partners::find_partners;
+use self::shared_commands::shared_commands;
 use self::wanted::{Wanted, has_data};
 use crate::past::Past;
 use crate::past::excerpt::Excerpt;
 use crate::token::new_token;
 
 const USERS_MAX: usize = 10_000;
+const PARTNERS_SHOWN: usize = 1000;
 /// How long to keep trying for one user, from the first failed attempt on.
 const RETRIES_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -65,11 +72,21 @@ impl UserRestore {
     /// Like [`Past::get_past`]; WRITE_SET_TOO_LARGE, RESULT_TOO_LARGE, CHANGE_REFUSED, CONDITION_FAILED, OUTCOME_UNKNOWN.
     pub async fn restore_users(
         &self,
-        request: RestoreUsersRequest,
+        mut request: RestoreUsersRequest,
         finished: mpsc::Sender<RestoreUsersResponse>,
     ) -> Result<(), Failure> {
         self.cluster.check_has_history()?;
         let (mut groups, key_ring) = (self.checked_groups(&request.users)?, self.keys.ring()?);
+        let send = async |response| {
+            let unread = |_| Failure::new(Reason::OutcomeUnknown, "the client does not read the answers");
+            finished.send(response).await.map_err(unread)
+        };
+        if let Some(partners) = self.add_partners(&mut request).await? {
+            if request.with_partners {
+                groups = self.checked_groups(&request.users)?;
+            }
+            send(RestoreUsersResponse { partners: Some(partners), finished: None }).await?;
+        }
         while let Some(mut users) = groups.pop() {
             let (sources, mut present) = match self.read_users(&users, request.dry_run).await {
                 Err(failure) if failure.reason == Reason::ResultTooLarge && users.len() > 1 => {
@@ -94,13 +111,46 @@ impl UserRestore {
                     true => self.describe_restore(wanted, &present).await?,
                     false => self.restore_user(&wanted, erasures, &mut present).await?,
                 };
-                finished
-                    .send(RestoreUsersResponse { finished: Some(difference) })
-                    .await
-                    .map_err(|_| Failure::new(Reason::OutcomeUnknown, "the client does not read the answers"))?;
+                send(RestoreUsersResponse { finished: Some(difference), partners: None }).await?;
             }
         }
         Ok(())
+    }
+
+    /// Finds the partners of the users who return to their own past; `None` if there are no such users. If the request asks for that, adds
+    /// them to its users.
+    async fn add_partners(&self, request: &mut RestoreUsersRequest) -> Result<Option<Partners>, Failure> {
+        let own = request.users.iter().filter(|user| *target(user) == user.user);
+        let mut moments: BTreeMap<Bytes, Moment> =
+            own.filter_map(|user| Some((user.user.clone(), user.moment?))).collect();
+        let is_transitive = request.with_partners;
+        if is_transitive && moments.len() < request.users.len() {
+            return Err(Failure::invalid_field("with_partners", "cannot be combined with as_user"));
+        }
+        if moments.is_empty() {
+            return Ok(None);
+        }
+        let mut users = match shared_commands(&self.past, &self.keys, &moments, is_transitive).await {
+            Ok(shared) => find_partners(&moments, &shared, is_transitive),
+            Err(failure) if is_transitive => return Err(failure),
+            // One user can be restored while other shards are down, or the log has a gap after the moment.
+            Err(failure) => return Ok(Some(Partners { problem: failure.message, ..Partners::default() })),
+        };
+        if is_transitive {
+            moments.extend(users.iter().filter_map(|partner| Some((partner.user.clone(), partner.moment?))));
+            if moments.len() > USERS_MAX {
+                let problem = format!("would restore {} users, the limit is {USERS_MAX}", moments.len());
+                return Err(Failure::invalid_field("with_partners", problem));
+            }
+            // A partner's moment may be earlier than all that were asked for. That must not fail after the first users are done.
+            let earliest_ms = moments.values().map(|moment| moment.at_ms).min().unwrap_or(u64::MAX);
+            self.past.archive().await?.manifest_until(earliest_ms).await?;
+            let to_restore = |(user, moment)| UserToRestore { user, moment: Some(moment), as_user: Bytes::new() };
+            request.users = moments.into_iter().map(to_restore).collect();
+        }
+        let count = users.len() as u64;
+        users.truncate(PARTNERS_SHOWN);
+        Ok(Some(Partners { count, users, problem: String::new() }))
     }
 
     /// Returns the wanted and the present data of a group.

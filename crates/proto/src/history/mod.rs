@@ -23,6 +23,18 @@ pub struct LoggedCommand<'e> {
     pub effects: &'e [Effect],
 }
 
+impl LoggedCommand<'_> {
+    /// Whether the command applies the writes of a transaction that has committed in another shard. Its record then describes that request.
+    pub fn is_release(&self) -> bool {
+        self.record.committed_at_ms != 0
+    }
+
+    /// Returns the time at which the command's changes were decided. It is the same for all parts of a transaction.
+    pub fn committed_at_ms(&self) -> u64 {
+        if self.is_release() { self.record.committed_at_ms } else { self.at_ms }
+    }
+}
+
 impl LoggedProposal {
     /// Returns the entry's commands, in order.
     pub fn commands(&self, shard_id: u32) -> impl Iterator<Item = LoggedCommand<'_>> {
@@ -142,7 +154,13 @@ impl Moment {
 
     /// Whether a command had happened at this moment.
     pub fn includes(&self, command: &LoggedCommand<'_>) -> bool {
-        self.includes_change(command.address, command.at_ms)
+        self.includes_commit(command.address, command.at_ms, command.committed_at_ms())
+    }
+
+    /// Like [`Self::includes_change`], but a moment that is only a time has all parts of a transaction or none. Its users stay locked from
+    /// the commit until their parts arrive, so nothing else happens to them in between.
+    pub fn includes_commit(&self, address: ChangeAddress, at_ms: u64, committed_at_ms: u64) -> bool {
+        self.includes_change(address, if self.before.is_some() { at_ms } else { committed_at_ms })
     }
 
     /// Whether the change with this address and time had happened at this moment.
@@ -192,6 +210,14 @@ mod tests {
         assert_eq!(commands.iter().map(|command| before.includes(command)).collect::<Vec<_>>(), [true, false, false]);
         assert!(!entry.commands(4).any(|command| before.includes(&command)), "other shards stop before that time");
         assert!(commands.iter().all(|command| Moment::at(70).includes(command)));
+    }
+
+    #[test]
+    fn a_time_includes_a_release_from_its_commit_on() {
+        let record = CommandRecord { committed_at_ms: 60, ..Default::default() };
+        let release = LoggedCommand { address: ChangeAddress::default(), at_ms: 70, record: &record, effects: &[] };
+        assert!(Moment::at(60).includes(&release) && !Moment::at(59).includes(&release));
+        assert!(!Moment::just_before(release.address, 70).includes(&release));
     }
 
     #[test]

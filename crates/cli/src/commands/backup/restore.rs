@@ -1,13 +1,17 @@
 //! `cirrus restore`: fills an empty cluster from an archive.
 
+use std::process::ExitCode;
+
 use cirrus_client::v1::RestoreRequest;
 use cirrus_client::v1::restore_request::Until;
+use cirrus_proto::change_json::transaction_text;
+use cirrus_proto::counted;
 
 use super::status::origin_object;
 use super::{conclude, progress_bar};
 use crate::arguments::{Global, RestoreArgs};
 use crate::failure::{CommandError, Outcome};
-use crate::output::{on_one_line, time_with_ms};
+use crate::output::{self, on_one_line, time_with_ms};
 
 pub(crate) async fn run(global: &Global, args: RestoreArgs) -> Outcome {
     let until = args.at.map(Until::AtMs).or(args.before.map(Until::BeforeRequest));
@@ -41,5 +45,20 @@ pub(crate) async fn run(global: &Global, args: RestoreArgs) -> Outcome {
         time_with_ms(origin.at_ms),
         origin.backup_number
     );
-    conclude(global, &text, &origin_object(&origin))
+    conclude(global, &text, &origin_object(&origin))?;
+    if args.at.is_some_and(|at_ms| origin.at_ms < at_ms) {
+        output::explain(
+            "This is earlier than you asked for, since the archive has only a part of a later transaction.",
+        );
+    }
+    if origin.torn_transaction_count == 0 {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let ids: Vec<String> = origin.torn_transaction_ids.iter().copied().map(transaction_text).collect();
+    output::explain(format!(
+        "{} MAY BE RESTORED ONLY IN PART, since a shard's clock was wrong then. Another moment may avoid that. The first ids: {}",
+        counted(origin.torn_transaction_count, "transaction"),
+        ids.join(" ")
+    ));
+    Ok(ExitCode::FAILURE)
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cirrus_client::v1::retention::Rule;
 use cirrus_client::v1::{BackupSchedule, BackupTargetStatus, GetBackupStatusResponse, Origin};
+use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::counted;
 use humantime::format_duration;
 use serde_json::{Value, json};
@@ -87,6 +88,8 @@ pub(super) fn origin_object(origin: &Origin) -> Value {
         "backup_number": origin.backup_number,
         "at_ms": origin.at_ms,
         "timer_count": origin.timer_count,
+        "torn_transaction_count": origin.torn_transaction_count,
+        "torn_transaction_ids": origin.torn_transaction_ids.iter().copied().map(transaction_text).collect::<Value>(),
     })
 }
 

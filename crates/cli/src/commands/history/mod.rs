@@ -1,6 +1,7 @@
 //! `cirrus history`, and the other commands that read the stream of changes.
 
 mod first_changes;
+mod partners;
 pub(super) mod users;
 pub(super) mod watch;
 
@@ -21,6 +22,9 @@ const WHAT_A_USER_IS: &str = "(The user of the key {ada}.mail and of the databas
 const NAMES_MAX: usize = 3;
 /// `history` keeps no more than this in memory.
 const KEPT_BYTES_MAX: usize = 512 << 20;
+/// The table has this column only if a change belongs to a transaction across shards.
+const TRANSACTION_COLUMN: usize = 3;
+const NONE: &str = "-";
 
 pub(super) async fn run(global: &Global, args: HistoryArgs) -> Outcome {
     let user = args.user.map(argument_bytes).unwrap_or_default();
@@ -48,7 +52,11 @@ pub(super) async fn run(global: &Global, args: HistoryArgs) -> Outcome {
         Format::Table if latest.is_empty() => {
             output::explain(format!("No changes since {}. {WHAT_A_USER_IS}", output::time(args.since)))
         }
+        Format::Table if latest.values().any(|cells| cells[TRANSACTION_COLUMN] != NONE) => output::print_table(
+            output::table(["TIME", "BY", "REQUEST", "TRANSACTION", "CHANGED"]).add_rows(latest.into_values()),
+        )?,
         Format::Table => {
+            latest.values_mut().for_each(|cells| drop(cells.remove(TRANSACTION_COLUMN)));
             output::print_table(output::table(["TIME", "BY", "REQUEST", "CHANGED"]).add_rows(latest.into_values()))?
         }
     }
@@ -105,8 +113,9 @@ fn row(change: &Change) -> Vec<String> {
     if let more @ 1.. = (change.keys.len() + change.databases.len()).saturating_sub(NAMES_MAX) {
         changed.push_str(&format!(" and {more} more"));
     }
-    let request = change.request_id.as_ref().map_or_else(|| "-".to_owned(), RequestId::to_text);
-    vec![time_with_ms(change.at_ms), author(change), request, changed]
+    let request = change.request_id.as_ref().map_or_else(|| NONE.to_owned(), RequestId::to_text);
+    let transaction = change.transaction().unwrap_or_else(|| NONE.to_owned());
+    vec![time_with_ms(change.at_ms), author(change), request, transaction, changed]
 }
 
 /// Returns the procedure with its version, or the kind of request.

@@ -6,13 +6,13 @@ use std::process::ExitCode;
 use bytes::Bytes;
 use cirrus_client::Client;
 use cirrus_client::v1::{
-    DatabaseDifference, KeyDifference, Moment, RestoreUsersRequest, UserDifference, UserToRestore,
+    DatabaseDifference, KeyDifference, Moment, RestoreUsersRequest, RestoreUsersResponse, UserDifference, UserToRestore,
 };
 use cirrus_proto::counted;
 use serde_json::{Map, Value, json};
 
 use super::first_changes::find_moments;
-use super::{WHAT_A_USER_IS, database_name, shell_words};
+use super::{WHAT_A_USER_IS, database_name, partners, shell_words};
 use crate::arguments::{CopyOptions, ForkUserArgs, Format, Global, RestoreUserArgs};
 use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
@@ -21,7 +21,7 @@ use crate::output::{self, argument_bytes, cell, insert_bytes, shell_cell, time_w
 pub(crate) async fn fork(global: &Global, args: ForkUserArgs) -> Outcome {
     let (user, as_user) = (argument_bytes(args.user), argument_bytes(args.new_user));
     let user = UserToRestore { as_user: name_of_copy(&user, as_user)?, user, moment: args.at.map(Moment::at) };
-    run(global, &global.client().await?, vec![user], args.options).await
+    run(global, &global.client().await?, vec![user], args.options, false).await
 }
 
 pub(crate) async fn restore(global: &Global, args: RestoreUserArgs) -> Outcome {
@@ -44,7 +44,7 @@ pub(crate) async fn restore(global: &Global, args: RestoreUserArgs) -> Outcome {
         moment: Some(moment),
         as_user: as_user.clone(),
     });
-    run(global, &client, users.collect(), args.options).await
+    run(global, &client, users.collect(), args.options, args.with_partners).await
 }
 
 /// An empty name or the user's own would change the user, although a copy was asked for.
@@ -55,14 +55,25 @@ fn name_of_copy(user: &Bytes, name: Bytes) -> Result<Bytes, CommandError> {
     }
 }
 
-async fn run(global: &Global, client: &Client, users: Vec<UserToRestore>, options: CopyOptions) -> Outcome {
+async fn run(
+    global: &Global,
+    client: &Client,
+    users: Vec<UserToRestore>,
+    options: CopyOptions,
+    with_partners: bool,
+) -> Outcome {
     let (CopyOptions { dry_run, replace }, total, began_ms) = (options, users.len(), now_ms());
     let is_copy = users.iter().any(|user| !user.as_user.is_empty());
-    let (mut finished, mut changed, mut printed) = (0, BTreeSet::new(), Ok(()));
-    let report = |difference: UserDifference| {
+    let (mut finished, mut changed, mut printed, mut has_partners) = (0, BTreeSet::new(), Ok(()), false);
+    let report = |message: RestoreUsersResponse| {
+        // A closed pipe must not stop the restore halfway.
+        if let Some(found) = message.partners {
+            has_partners = true;
+            printed = partners::print(global.output, &found, with_partners);
+        }
+        let Some(difference) = message.finished else { return };
         finished += 1;
         changed.extend((difference.key_count > 0 || !difference.databases.is_empty()).then(|| difference.user.clone()));
-        // A closed pipe must not stop the restore halfway.
         if printed.is_ok() {
             printed = match global.output {
                 Format::Json => output::json(&object(&difference, dry_run)),
@@ -70,12 +81,19 @@ async fn run(global: &Global, client: &Client, users: Vec<UserToRestore>, option
             };
         }
     };
-    if let Err(error) = client.admin().restore_users(RestoreUsersRequest { users, dry_run, replace }, report).await {
-        let how_far =
-            if finished > 0 && !dry_run { format!(". {finished} of {total} users are done") } else { String::new() };
+    let request = RestoreUsersRequest { users, dry_run, replace, with_partners };
+    if let Err(error) = client.admin().restore_users(request, report).await {
+        let how_far = match finished > 0 && !dry_run {
+            true if with_partners => format!(". Users who are done: {finished}"),
+            true => format!(". {finished} of {total} users are done"),
+            false => String::new(),
+        };
         return Err(CommandError::from(error).map_message(|message| message + &how_far));
     }
     printed?;
+    if with_partners && !has_partners {
+        return Err(CommandError::local("the node has not looked for partners: that needs version 0.3"));
+    }
     let users = counted(changed.len(), "user");
     match global.output {
         Format::Json => {}

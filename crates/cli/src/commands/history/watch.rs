@@ -64,13 +64,15 @@ fn print(format: Format, change: &Change, position: &str) -> io::Result<()> {
         object["position"] = position.into();
         return output::json(&object);
     }
+    let (time, author) = (time_with_ms(change.at_ms), author(change));
+    let transaction = change.transaction().map(|id| format!(" (transaction {id})")).unwrap_or_default();
     for changed in &change.keys {
         let pair = changed.pair.clone().unwrap_or_default();
         let value = match changed.removed {
             true => "was removed".to_owned(),
             false => format!("= {}", output::short(shell_cell(&pair.value), pair.value.len())),
         };
-        output::line(format!("{}  {}  {} {value}", time_with_ms(change.at_ms), author(change), shell_cell(&pair.key)))?;
+        output::line(format!("{time}  {author}{transaction}  {} {value}", shell_cell(&pair.key)))?;
     }
     Ok(())
 }

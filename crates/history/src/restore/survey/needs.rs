@@ -1,0 +1,94 @@
+//! What commits and releases say about the earlier steps of their transactions, which are in other shards' logs.
+
+use cirrus_proto::history::LoggedCommand;
+use cirrus_proto::internal::v1::Effect;
+use cirrus_proto::v1::{ChangeAddress, SlotRange};
+use cirrus_proto::{Failure, Reason};
+
+use crate::transactions::ledger::{LockId, commit_stored_by, one_slot};
+use crate::transactions::users_of;
+
+/// Each takes a few hundred bytes. Only those near the wanted moment count, unless some shards are archived much further than others.
+const STEPS_MAX: usize = 4_000_000;
+
+pub(super) fn check_steps(count: usize) -> Result<(), Failure> {
+    if count <= STEPS_MAX {
+        return Ok(());
+    }
+    let text = format!(
+        "more than {STEPS_MAX} steps of transactions are later than the time that all shards have reached. Choose a time that `cirrus \
+         backup list` shows"
+    );
+    Err(Failure::new(Reason::ResultTooLarge, text))
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Step {
+    Lock(LockId),
+    Commit(u64),
+}
+
+impl Step {
+    pub(super) fn transaction_id(self) -> u64 {
+        let (Step::Lock((transaction_id, _)) | Step::Commit(transaction_id)) = self;
+        transaction_id
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Need {
+    /// The command that needs the step, with its time. `None`: it is loaded already.
+    pub(super) by: Option<(ChangeAddress, u64)>,
+    pub(super) step: Step,
+    /// Where the step was taken, and when on that shard's clock.
+    pub(super) slots: SlotRange,
+    pub(super) step_at_ms: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::restore) struct Needs {
+    after_ms: u64,
+    pub(super) list: Vec<Need>,
+}
+
+impl Needs {
+    /// Creates a list that leaves out the steps up to a time, since all of these are restored.
+    pub(in crate::restore) fn after(after_ms: u64) -> Needs {
+        Needs { after_ms, list: Vec::new() }
+    }
+
+    /// A commit needs its locks: it has read what came before them.
+    pub(in crate::restore) fn add_commits(
+        &mut self,
+        effects: &[Effect],
+        by: Option<(ChangeAddress, u64)>,
+    ) -> Result<(), Failure> {
+        for effect in effects {
+            let Some(commit) = commit_stored_by(effect)? else { continue };
+            for receipt in &commit.receipts {
+                let (step, slots) =
+                    (Step::Lock((commit.transaction_id, receipt.token)), receipt.slots.unwrap_or_default());
+                self.add(Need { by, step, slots, step_at_ms: receipt.locked_at_ms })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A release with writes needs its commit.
+    pub(in crate::restore) fn add_release(
+        &mut self,
+        command: &LoggedCommand<'_>,
+        by: Option<(ChangeAddress, u64)>,
+    ) -> Result<(), Failure> {
+        if !command.is_release() || users_of(command.effects).is_empty() {
+            return Ok(());
+        }
+        let (step, slots) = (Step::Commit(command.record.transaction_id), one_slot(command.record.home_slot));
+        self.add(Need { by, step, slots, step_at_ms: command.committed_at_ms() })
+    }
+
+    fn add(&mut self, need: Need) -> Result<(), Failure> {
+        self.list.extend((need.step_at_ms > self.after_ms).then_some(need));
+        check_steps(self.list.len())
+    }
+}

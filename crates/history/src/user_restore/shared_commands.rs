@@ -1,0 +1,108 @@
+//! Reads the transactions that may tie the users of a restore to others: those across shards, and commands that wrote to several users.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use cirrus_archive::included_by;
+use cirrus_encryption::Keys;
+use cirrus_proto::cipher::Sealer as _;
+use cirrus_proto::history::LoggedCommand;
+use cirrus_proto::internal::v1::LogCursor;
+use cirrus_proto::v1::{Cause, Moment, SlotRange};
+use cirrus_proto::{Failure, Reason};
+
+use super::partners::Part;
+use crate::past::Past;
+use crate::transactions::users_of;
+
+/// For the parts that are held at once. Each counts as `PART_BYTES` more than its user's name.
+const BYTES_MAX: usize = 256 << 20;
+const PART_BYTES: usize = 192;
+/// A part may have an earlier time than its commit, if its shard has not followed the other one's clock.
+const CLOCKS_APART_MS: u64 = 60_000;
+
+/// Returns the parts of the transactions that are undone if users go back to these moments. If `is_transitive`, also returns all others
+/// since then. Reads the logs of other shards only if a transaction leads there.
+pub(super) async fn shared_commands(
+    past: &Past,
+    keys: &Keys,
+    moments: &BTreeMap<Bytes, Moment>,
+    is_transitive: bool,
+) -> Result<Vec<Vec<Part>>, Failure> {
+    let slots: BTreeSet<u32> = moments.keys().map(|user| SlotRange::of_user(user).first).collect();
+    let has_user = |range: SlotRange| slots.range(range.first..=range.last).next().is_some();
+    let earliest_ms = moments.values().map(|moment| moment.at_ms).min().unwrap_or(u64::MAX);
+    let is_undone = |parts: &[Part]| parts.iter().any(|part| part.is_undone(moments));
+    let own = read(past, keys, earliest_ms, has_user, |_, parts| is_undone(parts)).await?;
+    let first_ms = own.all().flatten().map(|part| part.committed_at_ms).min();
+    let Some(first_ms) = first_ms.filter(|_| is_transitive || !own.across.is_empty()) else { return Ok(own.within) };
+    let is_needed =
+        |transaction_id, parts: &[Part]| is_transitive || own.across.contains_key(&transaction_id) || is_undone(parts);
+    let all = read(past, keys, first_ms.saturating_sub(1), |_| true, is_needed).await?;
+    Ok(all.within.into_iter().chain(all.across.into_values()).collect())
+}
+
+#[derive(Default)]
+struct Transactions {
+    /// Those across shards, by their ids.
+    across: BTreeMap<u64, Vec<Part>>,
+    within: Vec<Vec<Part>>,
+    bytes: usize,
+}
+
+impl Transactions {
+    fn all(&self) -> impl Iterator<Item = &Vec<Part>> {
+        self.across.values().chain(&self.within)
+    }
+
+    fn add(&mut self, transaction_id: u64, mut parts: Vec<Part>) -> Result<(), Failure> {
+        self.bytes += parts.iter().map(|part| part.user.len() + PART_BYTES).sum::<usize>();
+        if self.bytes > BYTES_MAX {
+            let what = "the list of the transactions since that moment";
+            return Err(Failure::too_large(Reason::ResultTooLarge, what, self.bytes, BYTES_MAX));
+        }
+        match transaction_id {
+            0 => self.within.push(parts),
+            id => self.across.entry(id).or_default().append(&mut parts),
+        }
+        Ok(())
+    }
+}
+
+/// Reads the wanted shards' logs after a time, and keeps the commands that are needed, given their transaction's id and their parts.
+async fn read(
+    past: &Past,
+    keys: &Keys,
+    after_ms: u64,
+    is_wanted: impl Fn(SlotRange) -> bool,
+    is_needed: impl Fn(u64, &[Part]) -> bool,
+) -> Result<Transactions, Failure> {
+    let (since_ms, mut found) = (after_ms.saturating_sub(CLOCKS_APART_MS), Transactions::default());
+    let starts = past.archive().await?.manifest_until(after_ms).await?.shards.iter().map(included_by).collect();
+    past.await_releases(&is_wanted, u64::MAX).await?;
+    let ring = keys.ring()?;
+    let add = |command: &LoggedCommand<'_>, _: &LogCursor| {
+        let (record, mut users) = (command.record, users_of(command.effects));
+        if command.at_ms < since_ms || !is_request(record.cause()) || (users.len() < 2 && record.transaction_id == 0) {
+            return Ok(());
+        }
+        // Whoever has the name of an erased user now has nothing to do with this.
+        users.retain(|user| {
+            let holder = ring.as_ref().and_then(|ring| ring.generation_of(user));
+            holder.is_none_or(|holder| record.generations.contains(&holder))
+        });
+        let (address, at_ms, committed_at_ms) = (command.address, command.at_ms, command.committed_at_ms());
+        let parts: Vec<Part> = users.into_iter().map(|user| Part { user, address, at_ms, committed_at_ms }).collect();
+        if is_needed(record.transaction_id, &parts) { found.add(record.transaction_id, parts) } else { Ok(()) }
+    };
+    past.log_reader().visit(starts, since_ms, |cursor| cursor.slots.is_some_and(&is_wanted), add).await?;
+    Ok(found)
+}
+
+/// The cluster's own work changes many users at once, who have nothing to do with each other. An erasure counts as a `Delete`.
+fn is_request(cause: Cause) -> bool {
+    !matches!(
+        cause,
+        Cause::Unspecified | Cause::Delete | Cause::Expiry | Cause::Restore | Cause::SqlUpgrade | Cause::Maintenance
+    )
+}
