@@ -58,6 +58,11 @@ pub(crate) trait Session: Send + 'static {
     /// Calls a procedure that adds one to the number stored under the key.
     fn call(&mut self, key: Bytes) -> impl Future<Output = Result<(), OperationError>> + Send;
 
+    /// Calls a procedure that subtracts one from the number under one key, and adds it to that under another.
+    fn transfer(&mut self, _from: Bytes, _to: Bytes) -> impl Future<Output = Result<(), OperationError>> + Send {
+        async { Err(OperationError::new("UNSUPPORTED", "the bench has no transfers for this system")) }
+    }
+
     /// Reads up to `pairs` pairs from a key on, and returns their number.
     fn scan(&mut self, _key: Bytes, _pairs: u64) -> impl Future<Output = Result<u64, OperationError>> + Send {
         async { Err(OperationError::new("UNSUPPORTED", "the bench cannot scan this system")) }
@@ -110,6 +115,7 @@ pub(crate) async fn perform<S: Session>(
         Request::Put { key, value } => session.put(key, value).await,
         Request::Get { key } => Answer::Value(session.get(key).await?).check(value_bytes),
         Request::Call { key } => session.call(key).await,
+        Request::Transfer { from, to } => session.transfer(from, to).await,
         Request::Modify { key, value } => {
             Answer::Value(session.get(key.clone()).await?).check(value_bytes)?;
             session.put(key, value).await

@@ -51,7 +51,7 @@ use driver::etcd::EtcdDriver;
 use driver::memcached::MemcachedDriver;
 use driver::redis::RedisDriver;
 pub use recorder::ErrorTally;
-pub use report::{Latencies, Report};
+pub use report::{Baseline, Latencies, Report};
 pub use sql::{IdleSize, Reads, SqlReport, SystemReport, Writing};
 pub use target::{System, Target};
 pub use workload::Operation;
@@ -100,7 +100,15 @@ pub async fn run(
 }
 
 async fn measure(args: KvArgs, target: Target) -> anyhow::Result<Report> {
-    on_own_threads(args.threads, async move { measure_target(&args, target).await }).await
+    on_own_threads(args.threads, async move {
+        if args.operation != Operation::Transfer {
+            return measure_target(&args, target).await;
+        }
+        let transfers = measure_target(&args, target.clone()).await?;
+        let calls = measure_target(&KvArgs { operation: Operation::Call, ..args }, target).await?;
+        transfers.compared_with(calls)
+    })
+    .await
 }
 
 /// Measures on separate threads, so that the result does not depend on the caller's runtime.

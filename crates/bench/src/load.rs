@@ -38,6 +38,11 @@ pub(crate) struct Plan {
 impl Plan {
     pub(crate) fn new(args: &KvArgs) -> anyhow::Result<Plan> {
         anyhow::ensure!(args.seconds > 0.0, "--seconds must be above 0");
+        anyhow::ensure!(
+            args.operation != Operation::Transfer || args.keys >= 2,
+            "--keys must be at least 2 for --op transfer, not {}",
+            args.keys
+        );
         Ok(Plan {
             operation: args.operation,
             get_percent: args.get_percent,

@@ -60,6 +60,20 @@ pub struct Report {
     /// The part of `server_cpu_us` that scripts used; absent if the operation runs no script.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub script_cpu_us: Option<f64>,
+    /// The calls within one shard that were measured in the same run; absent unless the operation is `transfer`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub baseline: Option<Baseline>,
+}
+
+/// The result of `--op call` with the same arguments as a run of transfers.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Baseline {
+    /// Successful calls per second.
+    pub throughput_per_second: f64,
+    /// The throughput of the transfers, divided by that of the calls.
+    pub ratio: f64,
+    /// Failed calls by kind.
+    pub errors: BTreeMap<String, ErrorTally>,
 }
 
 /// Latencies in microseconds, accurate to 1 %.
@@ -101,7 +115,16 @@ impl Report {
             generator_processors: measurement.processor_time.map(|used| used.as_secs_f64() / seconds),
             server_cpu_us: server_time.map(|used| per_operation(used.all)),
             script_cpu_us: script_time.map(|used| per_operation(used.scripts)),
+            baseline: None,
         }
+    }
+
+    /// Adds the calls within one shard as the baseline. Fails if none of them succeeded.
+    pub(crate) fn compared_with(self, calls: Report) -> anyhow::Result<Report> {
+        calls.require_success()?;
+        let Report { throughput_per_second, errors, .. } = calls;
+        let ratio = self.throughput_per_second / throughput_per_second;
+        Ok(Report { baseline: Some(Baseline { throughput_per_second, ratio, errors }), ..self })
     }
 
     /// Returns the number of errors of all kinds.
@@ -156,6 +179,16 @@ impl fmt::Display for Report {
         }
         for (kind, tally) in &self.errors {
             writeln!(f, "{} × {kind}: {}", thousands(tally.count as f64), tally.example)?;
+        }
+        if let Some(Baseline { throughput_per_second, ratio, errors }) = &self.baseline {
+            writeln!(
+                f,
+                "That is {ratio:.2} times the {} calls a second within one shard",
+                thousands(*throughput_per_second)
+            )?;
+            for (kind, tally) in errors {
+                writeln!(f, "{} × {kind} among these calls: {}", thousands(tally.count as f64), tally.example)?;
+            }
         }
         Ok(())
     }

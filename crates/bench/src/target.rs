@@ -57,7 +57,7 @@ impl System {
                 matches!(operation, Operation::Watch | Operation::YcsbD | Operation::YcsbE | Operation::YcsbF);
             anyhow::ensure!(!needs_turns, "--mode pipeline: --op {} needs one request at a time", operation.name());
         }
-        if matches!(operation, Operation::Queue | Operation::Watch | Operation::YcsbE) {
+        if matches!(operation, Operation::Transfer | Operation::Queue | Operation::Watch | Operation::YcsbE) {
             anyhow::ensure!(self == System::Cirrus, "--op {}: only for Cirrus, not {self}", operation.name());
         }
         if operation == Operation::Call {

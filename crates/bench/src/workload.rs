@@ -18,6 +18,8 @@ pub enum Operation {
     Mixed,
     /// Calls a procedure that reads a number, adds one and writes it back (Cirrus and Redis).
     Call,
+    /// Calls a procedure that moves an amount between two random users, of any shards. `call` is measured next, for comparison (Cirrus).
+    Transfer,
     /// Calls a procedure that takes the first job of a queue, and appends a new one (Cirrus).
     Queue,
     /// One put after the other, which every client watches. The latency is the time until a client sees it (Cirrus).
@@ -44,6 +46,7 @@ impl Operation {
             Operation::Get => "get",
             Operation::Mixed => "mixed",
             Operation::Call => "call",
+            Operation::Transfer => "transfer",
             Operation::Queue => "queue",
             Operation::Watch => "watch",
             Operation::YcsbA => "ycsb-a",
@@ -57,12 +60,12 @@ impl Operation {
 
     /// Whether the operation reads values. If so, they must be stored before the measurement.
     pub(crate) fn reads_values(self) -> bool {
-        !matches!(self, Operation::Put | Operation::Call | Operation::Queue | Operation::Watch)
+        !self.runs_scripts() && !matches!(self, Operation::Put | Operation::Watch)
     }
 
     /// Whether the operation calls a procedure.
     pub(crate) fn runs_scripts(self) -> bool {
-        matches!(self, Operation::Call | Operation::Queue)
+        matches!(self, Operation::Call | Operation::Transfer | Operation::Queue)
     }
 }
 
@@ -78,6 +81,11 @@ pub(crate) enum Request {
     },
     Call {
         key: Bytes,
+    },
+    /// Moves one unit between two different keys.
+    Transfer {
+        from: Bytes,
+        to: Bytes,
     },
     /// A get, and then a put.
     Modify {
@@ -115,7 +123,11 @@ impl KeySpace {
     /// Creates the keys for an operation. Procedures change numbers under separate keys, since they cannot add to the values that puts
     /// store.
     pub(crate) fn new(operation: Operation, count: u64) -> KeySpace {
-        let prefix = if operation == Operation::Call { "bench/number/" } else { "bench/value/" };
+        let prefix = match operation {
+            Operation::Call => "bench/number/",
+            Operation::Transfer => "bench/account/",
+            _ => "bench/value/",
+        };
         KeySpace { prefix, count: count.clamp(1, 10u64.pow(DIGITS as u32)) }
     }
 
@@ -206,7 +218,9 @@ impl RequestSource {
     pub(crate) fn next_request(&mut self) -> Request {
         let (operation, percent) = (self.operation, self.random.random_range(0..100));
         let (index, reads) = match operation {
-            Operation::Put | Operation::Call | Operation::Queue | Operation::Watch => (self.any(), false),
+            Operation::Put | Operation::Call | Operation::Transfer | Operation::Queue | Operation::Watch => {
+                (self.any(), false)
+            }
             Operation::Get => (self.any(), true),
             Operation::Mixed => (self.any(), percent < self.get_percent),
             Operation::YcsbA | Operation::YcsbF => (self.popular(), percent < 50),
@@ -219,6 +233,10 @@ impl RequestSource {
         let (key, value) = (self.keys.key(index), self.values.value(&mut self.random));
         match operation {
             Operation::Call => Request::Call { key },
+            Operation::Transfer => {
+                let other = (index + self.random.random_range(1..self.keys.count)) % self.keys.count;
+                Request::Transfer { from: key, to: self.keys.key(other) }
+            }
             Operation::Queue => Request::Cycle { value },
             Operation::YcsbE if reads => {
                 Request::Scan { key, pairs: self.random.random_range(1..=SCAN_PAIRS_MAX).min(self.keys.count - index) }
@@ -357,6 +375,17 @@ mod tests {
                 "{operation:?}: {hottest_percent}"
             );
         }
+    }
+
+    #[test]
+    fn transfers_between_two_users_go_both_ways() {
+        let (mut source, keys) = (source(Operation::Transfer, 2, 0), KeySpace::new(Operation::Transfer, 2));
+        let requests: Vec<Request> = (0..100).map(|_| source.next_request()).collect();
+        let count = |from, to| {
+            let transfer = Request::Transfer { from: keys.key(from), to: keys.key(to) };
+            requests.iter().filter(|request| **request == transfer).count()
+        };
+        assert!(count(0, 1) + count(1, 0) == 100 && (30..70).contains(&count(0, 1)), "{requests:?}");
     }
 
     #[test]

@@ -6,6 +6,7 @@ use crate::report::Latencies;
 
 fn report(system: System, mode: Mode, clients: usize, throughput_per_second: f64, p50: f64) -> Report {
     Report {
+        baseline: None,
         idle_watchers: 0,
         system,
         endpoints: vec!["a:1".to_owned()],

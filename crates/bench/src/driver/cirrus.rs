@@ -39,6 +39,12 @@ function incr(key, amount)
     return sum
 end
 
+function transfer(from, to, amount)
+    _put(from, tostring(tonumber(_get(from) or '0') - tonumber(amount)))
+    _put(to, tostring(tonumber(_get(to) or '0') + tonumber(amount)))
+    return 1
+end
+
 function cycle(queue, job)
     local function append()
         kv.put(string.format('{%s}/job/%012d', queue, kv.incr('{' .. queue .. '}/count')), job)
@@ -57,6 +63,8 @@ end
 const QUEUE_PROCEDURE: &str = "bench.cycle";
 const QUEUE: &[u8] = b"bench/queue";
 const PROCEDURE: &str = "bench.incr";
+/// `--op transfer` calls this. It reads and writes as many keys as [`PROCEDURE`].
+const TRANSFER_PROCEDURE: &str = "bench.transfer";
 
 /// How often to refresh the shard map. Waiting for an error is not enough, since a pipeline does not notice when a node forwards its
 /// requests.
@@ -195,6 +203,13 @@ impl Session for CirrusSession {
             Some(1..) => Ok(()),
             _ => Err(OperationError::new("WRONG_RESULT", format!("a counter stands at {sum:?}"))),
         }
+    }
+
+    async fn transfer(&mut self, key: Bytes, to: Bytes) -> Result<(), OperationError> {
+        let (procedure, args) = (TRANSFER_PROCEDURE.to_owned(), vec![Bytes::from_static(b"1")]);
+        let call = CallRequest { procedure, key, more_keys: vec![to], args, ..Default::default() };
+        self.script_us.fetch_add(self.client.raw().send(call).await?.cpu_us, Relaxed);
+        Ok(())
     }
 
     async fn scan(&mut self, start: Bytes, limit: u64) -> Result<u64, OperationError> {

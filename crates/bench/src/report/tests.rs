@@ -4,6 +4,7 @@ use super::*;
 
 fn report() -> Report {
     Report {
+        baseline: None,
         idle_watchers: 0,
         system: System::Etcd,
         endpoints: vec!["127.0.0.1:2379".to_owned()],
@@ -66,4 +67,15 @@ fn a_run_without_one_success_fails_and_says_what_happened() {
     let silent = Report { operations: 0, errors: BTreeMap::new(), ..report() };
     assert!(silent.require_success().unwrap_err().to_string().contains("no answer came in time"));
     assert!(nothing.to_string().contains('–'), "a latency of nothing is not shown as 0");
+}
+
+#[test]
+fn transfers_are_compared_with_calls_whose_errors_are_shown_too() {
+    let calls = Report { throughput_per_second: 20_250.0, ..report() };
+    let text = report().compared_with(calls).unwrap().to_string();
+    assert!(
+        text.contains("0.40 times the 20,250 calls a second") && text.contains("UNAVAILABLE among these calls"),
+        "{text}"
+    );
+    assert!(report().compared_with(Report { operations: 0, ..report() }).is_err());
 }

@@ -126,7 +126,11 @@ impl PipelinedSession for Pipeline {
                 (self.lane_for(&key), Kind::Put(PutRequest { key, value, ..PutRequest::default() }))
             }
             Request::Get { key } => (self.lane_for(&key), Kind::Get(GetRequest { key, ..GetRequest::default() })),
-            Request::Call { .. } | Request::Modify { .. } | Request::Scan { .. } | Request::Cycle { .. } => {
+            Request::Call { .. }
+            | Request::Transfer { .. }
+            | Request::Modify { .. }
+            | Request::Scan { .. }
+            | Request::Cycle { .. } => {
                 let error = OperationError::new("UNSUPPORTED", "a pipeline carries only puts and gets");
                 self.failed.push_back((id, error));
                 return;
