@@ -17,6 +17,7 @@
 //! - [`random_database`] makes up SQLite databases, and questions about them;
 //! - [`workload`] runs many concurrent clients, and records a [`history`];
 //! - [`writers`] runs clients that write while a test causes faults, and counts the acknowledged writes;
+//! - [`bank`] moves money between shards, and checks that these transactions are strictly serializable;
 //! - [`checker`] decides whether a history is linearizable.
 //!
 //! A test returns [`TestResult`](outcome::TestResult).
@@ -44,5 +45,5 @@ pub mod tier;
 pub mod wait;
 
 pub use databases::{random_database, sql, sql_logic};
-pub use load::{checker, history, post, steady_load, workload, writers};
+pub use load::{bank, checker, history, post, steady_load, workload, writers};
 pub use programs::{command_line, pages, python};

@@ -1,5 +1,6 @@
 //! Clients that put a load on a cluster, and the checks of what they saw.
 
+pub mod bank;
 pub mod checker;
 pub mod history;
 pub mod post;

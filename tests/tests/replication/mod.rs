@@ -1,5 +1,6 @@
 //! No acknowledged write is lost, whichever replicas fail.
 
+mod a_bank_keeps_its_total;
 mod a_cluster_begins_with_all_its_replicas;
 mod a_damaged_shard_is_filled_again;
 mod a_follower_catches_up_while_others_write;
@@ -16,5 +17,6 @@ mod idle_shards_sleep;
 mod killing_all_nodes_loses_nothing;
 mod killing_the_leader_loses_nothing;
 mod replicas_are_identical;
+mod the_banks_checker_catches_anomalies;
 mod the_checker_catches_violations;
 mod the_log_stays_within_its_bounds;
