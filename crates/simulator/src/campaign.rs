@@ -33,7 +33,11 @@ const REPEAT_EVERY: u64 = 100;
 
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total` is not among them: openraft already
 /// refuses the proposals of a deposed leader, so that its fence is only a second barrier.
-const RARE_PATHS: [(&str, &str); 28] = [
+const RARE_PATHS: [(&str, &str); 32] = [
+    ("bank_transfers", "transfers in the bank"),
+    ("bank_totals", "readings of the bank's total"),
+    ("ambushes", "nodes that failed during a transaction"),
+    ("late_copies", "late copies of Lock and Release"),
     ("watched_changes", "changes that watchers saw"),
     ("cirrus_watcher_log_reads_total", "reads of the log for watchers that were behind"),
     ("cirrus_splits_total", "replicas that were split"),
@@ -98,7 +102,14 @@ pub(crate) struct Campaign {
     pub(crate) seeds: u64,
     pub(crate) minutes: Option<u64>,
     pub(crate) until_failure: bool,
+    pub(crate) kind: RunKind,
+}
+
+/// What all runs of a campaign share.
+#[derive(Clone, Copy)]
+pub(crate) struct RunKind {
     pub(crate) seconds: u64,
+    pub(crate) is_bank_only: bool,
 }
 
 #[derive(Default, Serialize)]
@@ -175,20 +186,22 @@ pub(crate) fn repeat(arguments: &[String]) -> Result<ExitCode> {
 }
 
 /// Repeats a run as `--seed` does. If its trace differs, adds this to the result as a violation.
-fn check_repetition(mut result: RunResult, seconds: u64) -> Result<RunResult> {
-    let output = child(&arguments_of(result.seed, seconds)).env(TRACE, "1").stdin(Stdio::null()).output()?;
+fn check_repetition(mut result: RunResult, kind: RunKind) -> Result<RunResult> {
+    let output = child(&arguments_of(result.seed, kind)).env(TRACE, "1").stdin(Stdio::null()).output()?;
     if !String::from_utf8_lossy(&output.stdout).contains(&result.summary()) {
         result.violation.get_or_insert_with(|| "the same seed gave two different runs".to_owned());
     }
     Ok(result)
 }
 
-fn arguments_of(seed: u64, seconds: u64) -> Vec<String> {
-    vec!["--seed".to_owned(), seed.to_string(), "--seconds".to_owned(), seconds.to_string()]
+fn arguments_of(seed: u64, kind: RunKind) -> Vec<String> {
+    let mut arguments = vec!["--seed".to_owned(), seed.to_string(), "--seconds".to_owned(), kind.seconds.to_string()];
+    arguments.extend(kind.is_bank_only.then(|| "--bank".to_owned()));
+    arguments
 }
 
-fn run_one(seed: u64, seconds: u64, faults: Option<&[usize]>) -> Result<RunResult> {
-    let mut arguments = arguments_of(seed, seconds);
+fn run_one(seed: u64, kind: RunKind, faults: Option<&[usize]>) -> Result<RunResult> {
+    let mut arguments = arguments_of(seed, kind);
     if let Some(faults) = faults {
         arguments.push("--faults".to_owned());
         arguments.extend(faults.iter().map(ToString::to_string));
@@ -223,10 +236,10 @@ impl Campaign {
                             return;
                         }
                         let seed = self.from + nth * u64::from(self.step);
-                        let mut result = run_one(seed, self.seconds, None);
+                        let mut result = run_one(seed, self.kind, None);
                         // A single run is usually a long one, and is not repeated.
                         if nth % REPEAT_EVERY == 1 {
-                            result = result.and_then(|result| check_repetition(result, self.seconds));
+                            result = result.and_then(|result| check_repetition(result, self.kind));
                         }
                         let mut report = report.lock();
                         report.add(seed, result);
@@ -238,7 +251,7 @@ impl Campaign {
         let mut report = report.into_inner();
         report.seconds = started.elapsed().as_secs_f64();
         let smallest = match report.violations.keys().next() {
-            Some(seed) if !self.until_failure => shrink(*seed, self.seconds).map(|faults| (*seed, faults)),
+            Some(seed) if !self.until_failure => shrink(*seed, self.kind).map(|faults| (*seed, faults)),
             _ => None,
         };
         match format {
@@ -259,10 +272,10 @@ fn show_progress(report: &Report, seeds: u64) {
 }
 
 /// Finds a small set of faults with which the seed still fails: leaves out one part of the faults after the other.
-fn shrink(seed: u64, seconds: u64) -> Option<Vec<usize>> {
+fn shrink(seed: u64, kind: RunKind) -> Option<Vec<usize>> {
     // A run that ends without a result cannot be shrunk, since the number of its faults is unknown.
-    let first = run_one(seed, seconds, None).ok()?;
-    let fails = |faults: &[usize]| run_one(seed, seconds, Some(faults)).is_ok_and(|result| result.violation.is_some());
+    let first = run_one(seed, kind, None).ok()?;
+    let fails = |faults: &[usize]| run_one(seed, kind, Some(faults)).is_ok_and(|result| result.violation.is_some());
     let planned = first.planned_faults;
     let mut needed: Vec<usize> = (0..planned).collect();
     let mut part = needed.len().div_ceil(2);
@@ -333,14 +346,14 @@ impl Report {
         for (seed, violation) in &self.violations {
             let short: String = violation.chars().take(600).collect();
             output::line(&format!("seed {seed} FAILED: {short}"));
-            output::line(&format!("To repeat it: ./scripts/simulate --seed {seed} --seconds {}", campaign.seconds));
+            output::line(&format!("To repeat it: ./scripts/simulate {}", arguments_of(*seed, campaign.kind).join(" ")));
         }
         if let Some((seed, faults)) = smallest {
             let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
             let faults = faults.join(",");
-            let seconds = campaign.seconds;
+            let arguments = arguments_of(seed, campaign.kind).join(" ");
             output::line(&format!(
-                "To repeat seed {seed} with fewer faults: ./scripts/simulate --seed {seed} --seconds {seconds} --faults {faults}"
+                "To repeat seed {seed} with fewer faults: ./scripts/simulate {arguments} --faults {faults}"
             ));
         } else if self.violations.is_empty() {
             output::line("No promise was broken.");

@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::broken_links::Breakage;
 use crate::randomness::Dice;
 use crate::services::ServiceFault;
+use crate::wiretap::Message;
 
 /// The name of [`FaultKind::InterruptedDisk`].
 pub(crate) const INTERRUPTED_DISK: &str = "crash during disk work";
@@ -73,6 +74,30 @@ pub(crate) enum FaultKind {
     FlippedBit { node: usize },
     /// A node loses its disk, and starts with an empty one.
     LostDisk { node: usize },
+    /// A node fails in the middle of a transaction across shards.
+    Ambush(Ambush),
+    /// Some Lock and Release commands arrive once more, up to two seconds later.
+    LateCopies,
+}
+
+/// Waits for the next message of a kind, and then strikes the node that has sent it, or the one that it is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Ambush {
+    pub(crate) message: Message,
+    pub(crate) hits_sender: bool,
+    pub(crate) delay_ms: u64,
+    pub(crate) blow: Blow,
+}
+
+/// What an [`Ambush`] does to its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Blow {
+    Kill,
+    PowerCut,
+    Pause,
+    Isolate,
+    /// What the node sends does not arrive.
+    Mute,
 }
 
 impl FaultKind {
@@ -98,11 +123,13 @@ impl FaultKind {
             FaultKind::FullDisk { .. } => "full disk",
             FaultKind::FlippedBit { .. } => "flipped bit",
             FaultKind::LostDisk { .. } => "lost disk",
+            FaultKind::Ambush(_) => "ambush of a transaction",
+            FaultKind::LateCopies => "late copies of messages",
         }
     }
 
     /// All names of faults, except for those of the services.
-    pub(crate) const NAMES: [&str; 18] = [
+    pub(crate) const NAMES: [&str; 20] = [
         INTERRUPTED_DISK,
         "killed process",
         "power cut",
@@ -121,6 +148,8 @@ impl FaultKind {
         "full disk",
         "flipped bit",
         "lost disk",
+        "ambush of a transaction",
+        "late copies of messages",
     ];
 }
 
@@ -146,6 +175,32 @@ pub(crate) fn plan(dice: &mut Dice, nodes: usize, from: Duration, to: Duration) 
         };
         faults.push(Fault { at, kind, lasts: Duration::from_millis(lasts_ms) });
     }
+}
+
+/// Plans the faults that are aimed at transactions. If the bank runs alone, they are frequent, and short faults of all other kinds are
+/// among them.
+pub(crate) fn plan_for_bank(seed: u64, nodes: usize, is_alone: bool, from: Duration, to: Duration) -> Vec<Fault> {
+    let (mut dice, mut faults, mut at) = (Dice::new(seed, "bank"), Vec::new(), from);
+    let pause_ms_max = if is_alone { dice.one_of(&[1_500, 3_000]) } else { 20_000 };
+    while at < to && nodes > 1 {
+        at += Duration::from_millis(dice.within(100..=pause_ms_max));
+        let delay_ms_max = dice.one_of(&[0, 10, 40]);
+        let ambush = Ambush {
+            message: dice.one_of(&[Message::Lock, Message::Release]),
+            hits_sender: !dice.once_in(3),
+            delay_ms: dice.within(0..=delay_ms_max),
+            blow: dice.one_of(&[Blow::Kill, Blow::PowerCut, Blow::Pause, Blow::Isolate, Blow::Mute]),
+        };
+        let kind = match dice.within(1..=4) {
+            1 => FaultKind::LateCopies,
+            2 if is_alone => draw(&mut dice, nodes),
+            _ => FaultKind::Ambush(ambush),
+        };
+        // A shard asks about a lock after a second, and an election takes about as long.
+        let lasts_ms = if kind != FaultKind::LateCopies && dice.once_in(2) { 10..=300 } else { 1_000..=3_000 };
+        faults.extend((at < to).then_some(Fault { at, kind, lasts: Duration::from_millis(dice.within(lasts_ms)) }));
+    }
+    faults
 }
 
 fn draw(dice: &mut Dice, nodes: usize) -> FaultKind {

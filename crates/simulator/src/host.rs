@@ -107,6 +107,9 @@ pub(crate) struct Settings {
     pub(crate) has_roles: bool,
     /// Whether a majority of the nodes is lost at the end.
     pub(crate) ends_in_disaster: bool,
+    /// Whether the run is a short one for transactions across shards, on machines that are never overloaded. If it has four nodes, an
+    /// operator drains one.
+    pub(crate) is_bank_only: bool,
     snapshot_log_entries: u64,
     idle_heartbeats: u32,
     keep_log_entries: u64,
@@ -133,6 +136,7 @@ impl Settings {
             encrypts: false,
             has_roles: false,
             ends_in_disaster: false,
+            is_bank_only: false,
             snapshot_log_entries: timing.snapshot_log_entries,
             idle_heartbeats: timing.idle_heartbeats,
             keep_log_entries: timing.keep_log_entries,
@@ -165,6 +169,24 @@ impl Settings {
             encrypts: dice.once_in(3),
             has_roles: dice.once_in(3),
             ends_in_disaster: dice.once_in(3),
+            is_bank_only: false,
+        }
+    }
+
+    pub(crate) fn draw_for_bank(seed: u64) -> Settings {
+        let mut dice = Dice::new(seed, "settings of the bank");
+        Settings {
+            is_bank_only: true,
+            nodes: if seed.is_multiple_of(3) { 4 } else { 3 },
+            resizes: false,
+            awaits_init: false,
+            shards: dice.within(2..=3) as u32,
+            splits: if seed.is_multiple_of(2) { dice.within(1..=2) as u32 } else { 0 },
+            archives: dice.once_in(4),
+            encrypts: dice.once_in(4),
+            has_roles: dice.once_in(8),
+            ends_in_disaster: false,
+            ..Settings::draw(seed)
         }
     }
 }

@@ -10,6 +10,7 @@
 //! | `services` | the object store and the key service |
 //! | `randomness` | where all random numbers come from |
 //! | `faults` | what can go wrong, and the plan for a run |
+//! | `wiretap`, `interference` | the faults that are aimed at transactions across shards |
 //! | `scenario`, `expiry`, `repeats` | what the clients do, and what they check |
 //! | `workloads` | backups, restores, erasures, roles and recoveries, and whether their reports are true |
 //! | `timing` | single faults in a healthy cluster, and how long it may take to get over each |
@@ -22,6 +23,7 @@ mod disk;
 mod expiry;
 mod faults;
 mod host;
+mod interference;
 mod network;
 mod observer;
 mod operator;
@@ -34,6 +36,7 @@ mod services;
 mod splits;
 mod time;
 mod timing;
+mod wiretap;
 mod workloads;
 mod world;
 
@@ -43,7 +46,7 @@ use std::time::Duration;
 
 use clap::Parser;
 
-use crate::campaign::Campaign;
+use crate::campaign::{Campaign, RunKind};
 use crate::observer::Observer;
 use crate::world::Plan;
 
@@ -70,8 +73,11 @@ struct Arguments {
     #[arg(long, conflicts_with = "seed")]
     until_failure: bool,
     /// How long faults happen in each run, in simulated seconds.
-    #[arg(long, default_value_t = 60)]
+    #[arg(long, default_value_t = 60, default_value_if("bank", "true", "6"))]
     seconds: u64,
+    /// Run only the bank, whose transactions span shards, with faults that are aimed at them. Each run has 6 seconds of faults by default.
+    #[arg(long, conflicts_with_all = ["timing", "cost"])]
+    bank: bool,
     /// Let only the faults with these numbers happen. Without a number: none.
     #[arg(long, value_delimiter = ',', num_args = 0..)]
     faults: Option<Vec<usize>>,
@@ -103,7 +109,7 @@ fn main() -> anyhow::Result<ExitCode> {
             seeds: arguments.seeds,
             minutes: arguments.minutes,
             until_failure: arguments.until_failure,
-            seconds: arguments.seconds,
+            kind: RunKind { seconds: arguments.seconds, is_bank_only: arguments.bank },
         };
         return campaign.run(arguments.output);
     };
@@ -112,7 +118,7 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     randomness::seed(seed);
     time::begin();
-    let is_steady = arguments.timing.is_some() || arguments.cost.is_some();
+    let is_steady = arguments.bank || arguments.timing.is_some() || arguments.cost.is_some();
     cirrus_machine::threads::simulate(if is_steady { time::of_steady_work } else { time::of_blocking_work });
     let prints = std::env::var_os(campaign::TRACE).is_some();
     if !prints && arguments.cost.is_none() {
@@ -127,7 +133,7 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     let only = arguments.faults.map(|faults| faults.into_iter().collect::<BTreeSet<usize>>());
     let last_wanted = only.as_ref().and_then(BTreeSet::last).copied();
-    let outcome = world::run(&Plan { seed, lasts, only }, &observer)?;
+    let outcome = world::run(&Plan { seed, lasts, only, is_bank_only: arguments.bank }, &observer)?;
     if let Some(number) = last_wanted.filter(|number| outcome.violation.is_none() && *number >= outcome.planned) {
         anyhow::bail!("--faults names fault {number}, but the run ended before fault {}", outcome.planned);
     }

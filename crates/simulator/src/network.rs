@@ -19,6 +19,7 @@ use tokio::time::Sleep;
 
 use crate::randomness::Dice;
 use crate::time;
+use crate::wiretap::{Overheard, Wiretap};
 
 /// The number of the host with all clients.
 pub(crate) const CLIENTS: usize = 0;
@@ -55,6 +56,8 @@ struct State {
     /// Whether each node's address leads the other nodes to the next node.
     misdirects: bool,
     pipes: Vec<Weak<Mutex<Pipe>>>,
+    /// What the wiretaps have heard. `None` if connections have none.
+    overheard: Option<Vec<Overheard>>,
 }
 
 /// Whether and how a host answers.
@@ -97,6 +100,7 @@ impl Network {
             rejects: false,
             misdirects: false,
             pipes: Vec::new(),
+            overheard: None,
         };
         Network(Arc::new(Mutex::new(state)))
     }
@@ -106,6 +110,16 @@ impl Network {
         let network = Network::new(dice);
         network.0.lock().has_spikes = false;
         network
+    }
+
+    /// Taps all further connections between nodes.
+    pub(crate) fn tap(&self) {
+        self.0.lock().overheard = Some(Vec::new());
+    }
+
+    /// Returns what the wiretaps have heard since the last call.
+    pub(crate) fn take_overheard(&self) -> Vec<Overheard> {
+        self.0.lock().overheard.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Makes a host reachable at an address.
@@ -231,9 +245,11 @@ impl Network {
             incoming: incoming.clone(),
             outgoing: outgoing.clone(),
             timer: None,
+            wiretap: None,
         };
         accepted.send(Box::new(end(&there, &back))).map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
-        let near = end(&back, &there);
+        let mut near = end(&back, &there);
+        near.wiretap = (from != CLIENTS && self.0.lock().overheard.is_some()).then(|| Wiretap::new(from, to));
         tokio::time::sleep(self.delay()).await;
         Ok(Box::new(near))
     }
@@ -266,6 +282,7 @@ struct End {
     incoming: Arc<Mutex<Pipe>>,
     outgoing: Arc<Mutex<Pipe>>,
     timer: Option<Pin<Box<Sleep>>>,
+    wiretap: Option<Wiretap>,
 }
 
 impl End {
@@ -327,7 +344,7 @@ impl AsyncRead for End {
 }
 
 impl AsyncWrite for End {
-    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let (delay, now) = (self.network.delay(), time::now());
         let mut pipe = self.outgoing.lock();
         if pipe.broken || self.incoming.lock().broken {
@@ -339,6 +356,9 @@ impl AsyncWrite for End {
         let reader = pipe.reader.take();
         drop(pipe);
         reader.into_iter().for_each(Waker::wake);
+        if let Some(heard) = self.wiretap.as_mut().map(|wiretap| wiretap.hear(bytes)) {
+            self.network.0.lock().overheard.get_or_insert_default().extend(heard);
+        }
         Poll::Ready(Ok(bytes.len()))
     }
 

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Client;
-use cirrus_proto::v1::{DrainNodeRequest, InitClusterRequest, NodeState, RemoveNodeRequest};
+use cirrus_proto::v1::{DrainNodeRequest, InitClusterRequest, NodeState, RemoveNodeRequest, SplitShardsRequest};
 use cirrus_tests::placement::check_replicated;
 use cirrus_tests::wait::within;
 use rand::seq::IndexedRandom as _;
 
+use crate::host::Settings;
 use crate::progress::{PATIENCE, Progress};
 
 const PAUSE: Duration = Duration::from_secs(1);
@@ -44,6 +45,22 @@ pub(crate) async fn resize(client: Client, progress: Arc<Progress>) {
         operator.remove(node_id).await;
     }
     *operator.progress.operator_waits_for.lock() = None;
+}
+
+/// Asks for the splits of a run, and to drain one of four nodes, at random times until the world has healed. Does not wait for the results.
+pub(crate) async fn rearrange(client: &Client, settings: &Settings, progress: &Progress) {
+    let (mut shard_count, mut drains) = (settings.shards, settings.nodes == 4);
+    let request = DrainNodeRequest { node_id: rand::random_range(1..=4), ..Default::default() };
+    while !progress.is_healed.load(Ordering::Relaxed) {
+        tokio::time::sleep(PAUSE.mul_f64(rand::random())).await;
+        // Any request may fail during a fault.
+        if shard_count < settings.shards + settings.splits && rand::random_ratio(1, 3) {
+            let split = SplitShardsRequest { shard_count: shard_count + 1, ..Default::default() };
+            shard_count += u32::from(client.admin().split_shards(split).await.is_ok());
+        } else if drains && rand::random_ratio(1, 3) {
+            drains = client.admin().drain_node(request).await.is_err();
+        }
+    }
 }
 
 struct Operator {

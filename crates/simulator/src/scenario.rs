@@ -36,7 +36,7 @@ const TICKS_LIBRARY: &str = r#"
 
 /// Runs the clients until the world has healed, and then checks everything.
 pub(crate) async fn run(config: ClientConfig, site: Site) {
-    let ended = attend(config, &site).await;
+    let ended = if site.settings.is_bank_only { attend_bank(config, &site).await } else { attend(config, &site).await };
     *site.progress.ended.lock() = Some(ended.map_err(|error| format!("{error:#}")));
 }
 
@@ -114,6 +114,16 @@ async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
     }
     check_schedule(&client).await?;
     within(PATIENCE, "replicas and leaders are even", async || check_even(&client, &progress.node_ids()).await).await?;
+    workloads.check().await
+}
+
+/// Leaves out whatever transactions across shards do not depend on.
+async fn attend_bank(config: ClientConfig, site: &Site) -> Result<()> {
+    let Site { settings, progress, .. } = site;
+    let client = within(PATIENCE, "a client connects", async || Ok(Client::connect(config.clone()).await?)).await?;
+    let workloads = Workloads::start(&client, &config, site).await?;
+    progress.is_ready.store(true, Ordering::Relaxed);
+    operator::rearrange(&client, settings, progress).await;
     workloads.check().await
 }
 

@@ -3,6 +3,7 @@
 mod injection;
 mod lasting_breakage;
 mod service;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,8 +15,9 @@ use cirrus_client::ClientConfig;
 
 use self::injection::{Condition, Later};
 use crate::disk::DISK_ERROR;
-use crate::faults::plan;
+use crate::faults::{plan, plan_for_bank};
 use crate::host::{NodeHost, Process, STEP, Settings, Started};
+use crate::interference::Interference;
 use crate::network::{CLIENTS, Network, address};
 use crate::observer::{self, Observer};
 use crate::progress::Progress;
@@ -36,6 +38,9 @@ const PATIENCE: Duration = Duration::from_secs(300);
 const OPERATIONS_MIN: usize = 1000;
 const FAULTS_MIN: u64 = 5;
 const LONGEST: u32 = 10;
+/// The same for a run of the bank alone.
+const BANK_OPERATIONS_MIN: usize = 60;
+const BANK_FAULTS_MIN: u64 = 2;
 /// How much longer the faults go on while the operator is not done.
 const OPERATOR_OVERTIME: Duration = Duration::from_secs(60);
 
@@ -47,6 +52,8 @@ pub(crate) struct Plan {
     pub(crate) lasts: Duration,
     /// The numbers of the faults that happen. `None`: all.
     pub(crate) only: Option<BTreeSet<usize>>,
+    /// See [`Settings::is_bank_only`].
+    pub(crate) is_bank_only: bool,
 }
 
 /// What happened in a run.
@@ -88,6 +95,8 @@ struct World {
     wrong_clocks: BTreeMap<usize, Duration>,
     /// The leader of each shard in each term.
     leaders: BTreeMap<(u32, u64), usize>,
+    interference: Interference,
+    operations_min: usize,
     faults_min: u64,
     outcome: Outcome,
 }
@@ -95,10 +104,13 @@ struct World {
 /// Runs a simulation to its end.
 pub(crate) fn run(plan_of_run: &Plan, observer: &Observer) -> Result<Outcome> {
     let seed = plan_of_run.seed;
-    let settings = Settings::draw(seed);
+    let settings = if plan_of_run.is_bank_only { Settings::draw_for_bank(seed) } else { Settings::draw(seed) };
     observer.line(&format!("seed {seed}: {settings:?}"));
     let network = Network::new(Dice::new(seed, "network"));
+    network.tap();
     let services = Services::default();
+    let (operations_min, faults_min) =
+        if settings.is_bank_only { (BANK_OPERATIONS_MIN, BANK_FAULTS_MIN) } else { (OPERATIONS_MIN, FAULTS_MIN) };
     let nodes = (1..=settings.nodes).map(|id| NodeHost::new(id, seed, settings.clone()).with(&services)).collect();
     let mut world = World {
         clients: Process::start()?,
@@ -119,7 +131,10 @@ pub(crate) fn run(plan_of_run: &Plan, observer: &Observer) -> Result<Outcome> {
         damaged: BTreeSet::new(),
         wrong_clocks: BTreeMap::new(),
         leaders: BTreeMap::new(),
-        faults_min: FAULTS_MIN,
+        interference: Interference::default(),
+        operations_min,
+        // With fewer faults, the run should not last longer.
+        faults_min: if plan_of_run.only.is_none() { faults_min } else { 0 },
         outcome: Outcome::default(),
     };
     if let Err(violation) = world.run(plan_of_run) {
@@ -135,6 +150,9 @@ pub(crate) fn run(plan_of_run: &Plan, observer: &Observer) -> Result<Outcome> {
 impl World {
     fn run(&mut self, plan_of_run: &Plan) -> Result<()> {
         let founders = if self.settings.resizes { 1 } else { self.settings.nodes };
+        if self.settings.is_bank_only {
+            self.nodes.iter().for_each(|host| host.disk.make_steady());
+        }
         self.progress.in_service.lock().extend(1..=founders);
         self.progress.has_three_nodes.store(founders >= 3, Ordering::Relaxed);
         self.follow_operator()?;
@@ -158,10 +176,10 @@ impl World {
         let begins = time::now();
         let ends = begins + plan_of_run.lasts;
         let mut dice = Dice::new(plan_of_run.seed, "faults");
-        // With fewer faults, the run should not last longer.
-        self.faults_min = if plan_of_run.only.is_none() { FAULTS_MIN } else { 0 };
         let latest = begins + plan_of_run.lasts * LONGEST;
-        let mut faults = plan(&mut dice, self.settings.nodes, begins, latest);
+        let Settings { nodes, is_bank_only, .. } = self.settings;
+        let mut faults = if is_bank_only { Vec::new() } else { plan(&mut dice, nodes, begins, latest) };
+        faults.extend(plan_for_bank(plan_of_run.seed, nodes, is_bank_only, begins, latest));
         faults.extend(services::plan(plan_of_run.seed, &self.settings, begins, latest));
         faults.sort_by_key(|fault| fault.at);
         for (number, fault) in faults.into_iter().enumerate() {
@@ -176,14 +194,14 @@ impl World {
             }
         }
         self.heal_all()?;
-        self.run_until("the operator is done", PATIENCE, World::is_operator_done)?;
-        self.run_until("all nodes are ready", PATIENCE, World::are_all_ready)?;
-        self.observer.line("all nodes are ready again");
-        self.check_lasting_breakage(plan_of_run.seed)?;
-        self.run_until("the clients have sent enough requests", PATIENCE, |world| {
-            world.progress.operations.load(Ordering::Relaxed) >= OPERATIONS_MIN
-        })?;
+        if is_bank_only {
+            let working = self.hosts().map(|host| host.disk.hangs_until()).max().unwrap_or_default();
+            self.run_until("all disks work", PATIENCE, |_| time::now() >= working)?;
+        } else {
+            self.recover(plan_of_run.seed)?;
+        }
         self.progress.is_healed.store(true, Ordering::Relaxed);
+        self.wait_unlocked()?;
         self.run_until("the clients are done", PATIENCE * 4 + plan_of_run.lasts / 10, |world| {
             world.progress.ended.lock().is_some()
         })?;
@@ -191,11 +209,22 @@ impl World {
         ended.context("the clients are done")?.map_err(anyhow::Error::msg)
     }
 
+    /// Lets the cluster recover from the faults while the clients go on.
+    fn recover(&mut self, seed: u64) -> Result<()> {
+        self.run_until("the operator is done", PATIENCE, World::is_operator_done)?;
+        self.run_until("all nodes are ready", PATIENCE, World::are_all_ready)?;
+        self.observer.line("all nodes are ready again");
+        self.check_lasting_breakage(seed)?;
+        self.run_until("the clients have sent enough requests", PATIENCE, |world| {
+            world.progress.operations.load(Ordering::Relaxed) >= OPERATIONS_MIN
+        })
+    }
+
     /// Whether the run has lasted long enough, and has tested enough.
     fn did_enough(&self, ends: Duration) -> bool {
         time::now() >= ends
             && (self.is_operator_done() || time::now() >= ends + OPERATOR_OVERTIME)
-            && self.progress.operations.load(Ordering::Relaxed) >= OPERATIONS_MIN
+            && self.progress.operations.load(Ordering::Relaxed) >= self.operations_min
             && self.outcome.faults.values().sum::<u64>() >= self.faults_min
     }
 
@@ -228,6 +257,7 @@ impl World {
         self.clients.run(now, false);
         time::set(now);
         self.crash_doomed();
+        self.interfere();
         while let Some(entry) = self.later.first_entry().filter(|entry| entry.key().0 <= now) {
             let ((_, number), later) = entry.remove_entry();
             self.happens_later(number, later)?;

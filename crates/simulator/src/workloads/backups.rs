@@ -15,6 +15,7 @@ use cirrus_tests::wait::within;
 use rand::seq::IndexedRandom as _;
 
 use super::Site;
+use super::bank::ClosedBank;
 use super::key_ring::KeyRingCopy;
 use super::ledger::Ledger;
 use super::spare::Spare;
@@ -66,7 +67,7 @@ impl Backups {
         let keep = rand::random_ratio(1, 3).then_some(Retention { rule: Some(Rule::Backups(2)) });
         let schedule = BackupSchedule { every_ms: rand::random_range(0..=1) * 25_000, keep };
         let (mut has_begun, mut listings) = (false, 0);
-        while site.goes_on(4000).await {
+        while site.goes_on(if site.settings.is_bank_only { 1000 } else { 4000 }).await {
             if !has_begun {
                 has_begun = set(&client, "archive_interval_ms", interval_ms).await.is_ok()
                     && create(&client).await.is_ok()
@@ -93,7 +94,7 @@ impl Backups {
         Ok(listed)
     }
 
-    pub(super) async fn check(mut self, ledger: &Ledger, copy: Option<&KeyRingCopy>) -> Result<()> {
+    pub(super) async fn check(mut self, ledger: &Ledger, bank: &ClosedBank, copy: Option<&KeyRingCopy>) -> Result<()> {
         let (healed_ms, client) = (true_ms() + self.skew_ms(), self.client.clone());
         within(PATIENCE, "there is an archive", async || match client.admin().backup_status().await?.targets[..] {
             [] => create(&client).await,
@@ -140,6 +141,7 @@ impl Backups {
             let is_everything = request.backup_number == 0 && request.until.is_none();
             let latest_ms = if is_everything { u64::MAX } else { at_ms + self.skew_ms() };
             let spare = self.restore(listed, request, copy).await.with_context(|| what.clone())?;
+            bank.check(&spare.client, at_ms - self.skew_ms()..=latest_ms).await.with_context(|| what.clone())?;
             ledger.check(&spare.client, at_ms - self.skew_ms()..=latest_ms).await.context(what)?;
             super::post::check(&spare.client).await.context("in a restored cluster")?;
             metrics::counter!("operator_restores").increment(1);

@@ -28,11 +28,12 @@ pub(super) struct KeyRingCopy {
 /// Returns a current copy, after the faults have ended. It is the earliest one that no erasure or rotation has made outdated.
 pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<KeyRingCopy> {
     let (mut copy, mut changes) = (None::<KeyRingCopy>, 0);
-    while site.goes_on(4000).await {
+    let (pause_ms_max, changes_one_in) = if site.settings.is_bank_only { (1000, 3) } else { (4000, 10) };
+    while site.goes_on(pause_ms_max).await {
         match &copy {
             // The reason can only be told once all nodes answer. Until then, nothing else may give one.
             Some(copy) if !site.services.keys.has(&copy.cluster_key_id) => while site.goes_on(1000).await {},
-            Some(_) if changes < CHANGES_MAX && rand::random_ratio(1, 10) => {
+            Some(_) if changes < CHANGES_MAX && rand::random_ratio(1, changes_one_in) => {
                 (copy, changes) = (None, changes + 1);
                 change_keys(&client.with_timeout(ERASURE_BOUND), &ledger).await;
             }

@@ -134,7 +134,11 @@ fn operations(user: &str, number: usize) -> Vec<WriteOperation> {
         statement("INSERT INTO entries VALUES (?)", [integer(number as i64)]),
     ];
     let insert = SqlExecuteRequest { database: Some(database(user, DBNAME)), statements, request_id: None };
-    [Operation::Put(put), Operation::Sql(insert)].map(|operation| WriteOperation { operation: Some(operation) }).into()
+    // With another user's key first, the write often passes through another shard's commit record, which an erasure must reach, too.
+    let clerk = PutRequest { key: format!("clerk-{}", rand::random::<u8>()).into(), ..Default::default() };
+    let first = rand::random::<bool>().then_some(Operation::Put(clerk));
+    let operations = first.into_iter().chain([Operation::Put(put), Operation::Sql(insert)]);
+    operations.map(|operation| WriteOperation { operation: Some(operation) }).collect()
 }
 
 /// Returns the numbers in a user's keys, and in the user's rows.

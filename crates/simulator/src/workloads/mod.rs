@@ -3,6 +3,7 @@
 //! | file | does | checks |
 //! | --- | --- | --- |
 //! | `ledger` | writes keys and SQL rows together, and remembers when | that a cluster has the state of a moment |
+//! | `bank` | moves money between shards | that transactions are atomic and strictly serializable, also in restores |
 //! | `backups` | makes backups, and asks what can be restored | that it can, in a new cluster (`spare`) |
 //! | `key_ring` | copies the key ring, rotates keys, erases users | that only these destroy the copy's key |
 //! | `roles` | grants and revokes | that an acknowledged change is in force |
@@ -11,6 +12,7 @@
 //! | `disaster` | destroys a majority, and recovers | that the survivors serve, and have the data |
 
 mod backups;
+mod bank;
 pub(crate) mod checks;
 mod disaster;
 mod key_ring;
@@ -29,6 +31,7 @@ use cirrus_client::{Client, ClientConfig};
 use tokio::task::{JoinHandle, spawn_local};
 
 use self::backups::Backups;
+use self::bank::ClosedBank;
 use self::key_ring::KeyRingCopy;
 use self::ledger::Ledger;
 use crate::host::{Controls, Settings};
@@ -60,6 +63,7 @@ pub(crate) struct Workloads {
     client: Client,
     site: Site,
     ledger: Ledger,
+    bank: JoinHandle<Result<ClosedBank>>,
     others: Vec<JoinHandle<Result<()>>>,
     key_ring: Option<JoinHandle<Result<KeyRingCopy>>>,
     backups: Option<JoinHandle<Result<Backups>>>,
@@ -74,18 +78,26 @@ impl Workloads {
             *site.progress.token.lock() = Some(token);
             others.push(spawn_local(roles::run(client.clone(), config.clone(), site.clone())));
         }
-        others.extend((0..2).map(|_| spawn_local(ledger.clone().run(client.clone(), site.clone()))));
-        others.push(spawn_local(watchers::run(client.clone(), site.clone())));
-        others.push(post::start(client, site).await?);
+        let bank = bank::start(client, site).await?;
+        // Beside the bank alone, the ledger only provides users to erase.
+        if !site.settings.is_bank_only || site.settings.encrypts {
+            others.extend((0..2).map(|_| spawn_local(ledger.clone().run(client.clone(), site.clone()))));
+        }
+        if !site.settings.is_bank_only {
+            others.push(spawn_local(watchers::run(client.clone(), site.clone())));
+            others.push(post::start(client, site).await?);
+        }
         let key_ring =
             site.settings.encrypts.then(|| spawn_local(key_ring::run(client.clone(), ledger.clone(), site.clone())));
         let backups = site.settings.archives.then(|| spawn_local(Backups::run(client.clone(), site.clone())));
-        Ok(Workloads { client: client.clone(), site: site.clone(), ledger, others, key_ring, backups })
+        Ok(Workloads { client: client.clone(), site: site.clone(), ledger, bank, others, key_ring, backups })
     }
 
     /// Checks all promises, after the faults have ended. This comes last, since it may destroy nodes.
     pub(crate) async fn check(self) -> Result<()> {
-        let Workloads { client, site, ledger, others, key_ring, backups } = self;
+        let Workloads { client, site, ledger, bank, others, key_ring, backups } = self;
+        let mut bank = bank.await??;
+        bank.check_present().await?;
         for task in others {
             task.await??;
         }
@@ -95,7 +107,7 @@ impl Workloads {
         };
         ledger.check_present(&client).await?;
         if let Some(task) = backups {
-            task.await??.check(&ledger, copy.as_ref()).await?;
+            task.await??.check(&ledger, &bank, copy.as_ref()).await?;
         }
         if site.settings.ends_in_disaster {
             disaster::run(&client, &ledger, &site).await?;

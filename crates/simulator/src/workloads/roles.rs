@@ -5,8 +5,8 @@ use cirrus_client::{Authorization, Client, ClientConfig, ClientError};
 use cirrus_proto::Reason;
 use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::{ChangeAccessRequest, CreateTokenRequest, CreateTokenResponse, LibraryRoles, Role, SetAccount};
-use cirrus_tests::post;
 use cirrus_tests::wait::within;
+use cirrus_tests::{bank, post};
 
 use super::Site;
 use crate::progress::PATIENCE;
@@ -36,6 +36,8 @@ async fn token(client: &Client, account: &str) -> Result<CreateTokenResponse> {
 pub(super) async fn enforce(client: &Client) -> Result<String> {
     let issued = within(PATIENCE, "the administrator has a token", async || {
         change(client, Change::SetRole(Role { name: "writer".into(), rules: vec!["allow read,write".into()] })).await?;
+        let library = LibraryRoles { library: bank::LIBRARY_NAME.to_owned(), roles: vec!["writer".into()] };
+        change(client, Change::SetLibrary(library)).await?;
         set_account(client, "operator", &["writer"]).await?;
         change(client, Change::SetRole(Role { name: "postman".into(), rules: vec![post::RULE.into()] })).await?;
         let roles = vec!["procedure".into(), "postman".into()];
@@ -59,7 +61,7 @@ pub(super) async fn enforce(client: &Client) -> Result<String> {
 /// Each round has a new account, so that a request which arrives late cannot undo a later one.
 pub(super) async fn run(client: Client, config: ClientConfig, site: Site) -> Result<()> {
     let mut round = 0;
-    while site.goes_on(12_000).await {
+    while site.goes_on(if site.settings.is_bank_only { 3000 } else { 12_000 }).await {
         round += 1;
         let (account, config) =
             (format!("guest-{round}"), ClientConfig { authorization: Authorization::default(), ..config.clone() });

@@ -111,9 +111,17 @@ impl World {
         }
     }
 
-    fn inflict(&mut self, Fault { kind, lasts, .. }: Fault) -> bool {
+    pub(super) fn inflict(&mut self, Fault { kind, lasts, .. }: Fault) -> bool {
         match kind {
             FaultKind::Service(fault) => self.services.inflict(fault, lasts),
+            FaultKind::Ambush(ambush) => {
+                self.interference.lay(ambush, lasts);
+                true
+            }
+            FaultKind::LateCopies => {
+                self.interference.copy_until(time::now() + lasts);
+                true
+            }
             FaultKind::Kill { node } => {
                 let runs = self.crash(node, false);
                 if runs {
@@ -223,6 +231,7 @@ impl World {
             self.happens_later(number, later)?;
         }
         self.services.heal();
+        self.interference = Default::default();
         self.nodes.iter().for_each(|host| host.disk.fail_sync(false));
         std::mem::take(&mut self.doomed).into_keys().for_each(|id| self.nodes[id - 1].disk.stop_after(None));
         Ok(())

@@ -1,0 +1,72 @@
+//! The faults that are aimed at transactions across shards: they strike when a transaction's message passes, or deliver it once more.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::faults::{Ambush, Blow, Fault, FaultKind};
+use crate::randomness::Dice;
+use crate::wiretap::Overheard;
+
+/// The messages of one in this many transactions are copied. Each late copy of Lock holds its users up for a second.
+const COPIES_ONE_IN: u64 = 8;
+
+/// What the world must do.
+pub(crate) enum Action {
+    /// An ambush has found its victim.
+    Strike(Fault),
+    Deliver(Box<Overheard>),
+}
+
+/// The aimed faults that are in force.
+#[derive(Default)]
+pub(crate) struct Interference {
+    /// Each with the time for which its blow lasts.
+    ambushes: Vec<(Ambush, Duration)>,
+    copies_until: Duration,
+    /// By the time when they are due, and the order in which they were planned.
+    actions: BTreeMap<(Duration, u64), Action>,
+    planned: u64,
+}
+
+impl Interference {
+    pub(crate) fn lay(&mut self, ambush: Ambush, lasts: Duration) {
+        self.ambushes.push((ambush, lasts));
+    }
+
+    pub(crate) fn copy_until(&mut self, until: Duration) {
+        self.copies_until = self.copies_until.max(until);
+    }
+
+    /// Takes the messages that were sent since the last call, and returns what is due.
+    pub(crate) fn step(&mut self, now: Duration, overheard: Vec<Overheard>) -> Vec<Action> {
+        for overheard in overheard {
+            if let Some(index) = self.ambushes.iter().position(|(ambush, _)| ambush.message == overheard.message) {
+                let (Ambush { hits_sender, delay_ms, blow, .. }, lasts) = self.ambushes.remove(index);
+                let node = if hits_sender { overheard.sender } else { overheard.receiver };
+                let kind = match blow {
+                    Blow::Kill => FaultKind::Kill { node },
+                    Blow::PowerCut => FaultKind::PowerCut { nodes: BTreeSet::from([node]) },
+                    Blow::Pause => FaultKind::Pause { node },
+                    Blow::Isolate => FaultKind::Partition { hosts: BTreeSet::from([node]), one_way: false },
+                    Blow::Mute => FaultKind::Partition { hosts: BTreeSet::from([node]), one_way: true },
+                };
+                let at = now + Duration::from_millis(delay_ms);
+                self.plan(at, Action::Strike(Fault { at, kind, lasts }));
+            }
+            // All messages of a transaction are about equally late, so that a copy of Release often follows that of Lock.
+            let mut dice = Dice::new(overheard.transaction_id, "copies");
+            if now < self.copies_until && dice.once_in(COPIES_ONE_IN) {
+                let most_ms = dice.one_of(&[20, 300, 2_000]);
+                let delay = Duration::from_millis(dice.within(0..=most_ms) + rand::random_range(0..=40));
+                self.plan(now + delay, Action::Deliver(Box::new(overheard)));
+            }
+        }
+        std::iter::from_fn(|| self.actions.first_entry().filter(|first| first.key().0 <= now).map(|due| due.remove()))
+            .collect()
+    }
+
+    fn plan(&mut self, at: Duration, action: Action) {
+        self.planned += 1;
+        self.actions.insert((at, self.planned), action);
+    }
+}

@@ -1,0 +1,76 @@
+//! Overhears the Lock and Release commands that nodes send each other, so that faults can be aimed at transactions across shards.
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use cirrus_proto::internal::v1::{Command, ExecuteRequest, command, execute_request};
+use prost::Message as _;
+
+/// What a client of HTTP/2 sends first. The links of Raft begin otherwise.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const FRAME_HEADER_BYTES: usize = 9;
+const DATA_FRAME: u8 = 0;
+/// gRPC puts a flag and the length before each message.
+const MESSAGE_HEADER_BYTES: usize = 5;
+
+/// The messages of a transaction's home shard to the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Message {
+    Lock,
+    Release,
+}
+
+/// A command on its way from one node to another.
+#[derive(Clone, Debug)]
+pub(crate) struct Overheard {
+    pub(crate) message: Message,
+    pub(crate) transaction_id: u64,
+    pub(crate) sender: usize,
+    pub(crate) receiver: usize,
+    pub(crate) shard_id: u32,
+    pub(crate) command: Command,
+}
+
+/// Listens to what the node that has opened a connection sends.
+pub(crate) struct Wiretap {
+    sender: usize,
+    receiver: usize,
+    /// `None` until the preface has passed.
+    unread: Option<BytesMut>,
+}
+
+impl Wiretap {
+    pub(crate) fn new(sender: usize, receiver: usize) -> Wiretap {
+        Wiretap { sender, receiver, unread: None }
+    }
+
+    /// Takes the next bytes of the connection, and returns the commands that they complete. Misses those that take several frames.
+    pub(crate) fn hear(&mut self, mut bytes: &[u8]) -> Vec<Overheard> {
+        if let Some(rest) = bytes.strip_prefix(PREFACE) {
+            (self.unread, bytes) = (Some(BytesMut::new()), rest);
+        }
+        let Some(unread) = &mut self.unread else { return Vec::new() };
+        unread.extend_from_slice(bytes);
+        let mut payloads = Vec::new();
+        while let Some(mut header) = unread.get(..FRAME_HEADER_BYTES) {
+            let (frame_bytes, kind) = (FRAME_HEADER_BYTES + header.get_uint(3) as usize, header.get_u8());
+            if unread.len() < frame_bytes {
+                break;
+            }
+            let payload = unread.split_to(frame_bytes).freeze().split_off(FRAME_HEADER_BYTES);
+            payloads.extend((kind == DATA_FRAME && payload.len() > MESSAGE_HEADER_BYTES).then_some(payload));
+        }
+        payloads.into_iter().filter_map(|payload| self.decode(payload)).collect()
+    }
+
+    fn decode(&self, mut payload: Bytes) -> Option<Overheard> {
+        let (_flag, message_bytes) = (payload.get_u8(), payload.get_u32() as usize);
+        let request = ExecuteRequest::decode(Some(payload).filter(|rest| rest.len() == message_bytes)?).ok()?;
+        let execute_request::Kind::Command(command) = request.kind? else { return None };
+        let (message, transaction_id) = match command.kind.as_ref()? {
+            command::Kind::Lock(lock) => (Message::Lock, lock.transaction_id),
+            command::Kind::Release(release) => (Message::Release, release.transaction_id),
+            _ => return None,
+        };
+        let (sender, receiver, shard_id) = (self.sender, self.receiver, request.shard_id);
+        Some(Overheard { message, transaction_id, sender, receiver, shard_id, command })
+    }
+}
