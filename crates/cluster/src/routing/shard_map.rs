@@ -66,14 +66,15 @@ impl Router {
     /// of version 0.2 would take all keys for its own.
     pub fn shard_of_command(&self, command: &Command) -> Result<u32, Failure> {
         let map = self.map()?;
-        let scope = describe(command).scope();
+        let (scope, level) = (describe(command).scope(), self.replication.feature_level());
         if scope.may_have_several()
-            && self.replication.feature_level() >= feature_level::TRANSACTIONS
+            && level >= feature_level::TRANSACTIONS
             && let Some(first) = scope.slots().next()
         {
             return Ok(map.read().find(first.first).0);
         }
-        let found = shard_of_command(command, &map.read());
+        let found =
+            shard_of_command(command, &map.read()).map_err(|failure| super::unless_level_is_unknown(failure, level));
         found.or_else(|failure| {
             // The request may have run before a split or a restore separated its keys. The shard of its first key then still has the reply.
             let is_restored = self.cluster.layout().origin().is_some();
