@@ -47,7 +47,7 @@ async fn wait_unlocked(cluster: &TestCluster) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn through_kills_partitions_splits_and_moves() -> TestResult {
     let shards = size(3, 8);
-    let options = ClusterOptions { nodes: 4, shards, network: true, config: CONFIG.to_owned(), ..Default::default() };
+    let options = ClusterOptions { shards, network: true, config: CONFIG.to_owned(), ..Default::default() };
     let mut cluster = TestCluster::start(options).await?;
     let client = cluster.client(true).await?;
     let pause_max = Duration::from_millis(size(50, 20));
@@ -71,8 +71,10 @@ async fn through_kills_partitions_splits_and_moves() -> TestResult {
         cluster.network()?.heal();
         recovers(&cluster, &bank).await?;
     }
-    cluster.change(&["drain", "4"]).await?;
-    eventually("the replicas have moved", async || check_replicated(&client, &[1, 2, 3]).await).await?;
+    cluster.add_node(4, &[]).await?;
+    cluster.change(&["drain", "1"]).await?;
+    eventually("the replicas have moved", async || check_replicated(&client, &[2, 3, 4]).await).await?;
+    cluster.discard(1).await?;
     recovers(&cluster, &bank).await?;
     eventually("all accounts were read at once under load", async || {
         let counts = bank.recorder().counts();
