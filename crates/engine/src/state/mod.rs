@@ -5,6 +5,7 @@ pub mod effect;
 pub(crate) mod encoding;
 pub(crate) mod expiry;
 pub(crate) mod head;
+pub(crate) mod isolated;
 pub(crate) mod memory;
 pub(crate) mod overlay;
 pub(crate) mod per_table;

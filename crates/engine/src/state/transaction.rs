@@ -10,12 +10,11 @@ use cirrus_proto::{Failure, Reason, routing};
 
 use crate::state::bounds::{check_key, check_value};
 use crate::state::encoding::{decode_header, decode_value, encode_value, expiry_key};
+use crate::state::isolated::{IsolatedView, Reach, Replay, Within};
 use crate::state::view::WithErased;
 use crate::state::write_set::WriteSet;
-use crate::tables::database_keys::database_of_entry;
 use crate::tables::timer_keys::due_time;
-use crate::transactions::{Isolation, Reach, Replay, Within};
-use crate::{ExpiryCheck, ShardHead, View, Visit, restoring};
+use crate::{ExpiryCheck, ShardHead, View, Visit};
 
 /// A batch or a transaction may read this many times as much as it may write.
 const READ_PER_WRITTEN_BYTE: usize = 16;
@@ -53,7 +52,7 @@ impl Value {
 pub struct Transaction<'v> {
     view: &'v dyn View,
     /// The same as `view`, if the command is [isolated](Self::isolated).
-    isolation: Option<&'v Isolation<'v>>,
+    isolation: Option<&'v dyn IsolatedView>,
     head: ShardHead,
     expiry: ExpiryCheck,
     limits: Limits,
@@ -100,14 +99,14 @@ impl<'v> Transaction<'v> {
     }
 
     /// Like [`new`](Self::new), for a command that must respect locks, and may use other shards.
-    pub fn isolated(isolation: &'v Isolation<'v>, head: ShardHead, limits: &Limits) -> Self {
+    pub fn isolated(isolation: &'v dyn IsolatedView, head: ShardHead, limits: &Limits) -> Self {
         Transaction { isolation: Some(isolation), ..Transaction::new(isolation, head, limits) }
     }
 
     /// Whether this run will be thrown away, since it has met a lock or missed another shard's data. It must leave no traces.
     #[inline]
     pub fn is_discarded(&self) -> bool {
-        self.isolation.is_some_and(Isolation::is_discarded)
+        self.isolation.is_some_and(IsolatedView::is_discarded)
     }
 
     /// Returns what a procedure must see in each run, if this is a transaction across shards.
@@ -321,18 +320,6 @@ impl<'v> Transaction<'v> {
         (self.writes.into_effects(), self.head)
     }
 
-    /// Applies a write that another shard's transaction has committed. It keeps its version, and no limit applies.
-    pub(crate) fn apply_remote(&mut self, write: &Effect) -> Result<(), Failure> {
-        if write.table() == Table::Data {
-            self.note_change(&write.key)?;
-        } else if let Some(id) = database_of_entry(&write.key).filter(|_| self.head.guard.is_some())
-            && self.read(write.table(), &write.key)?.is_none()
-        {
-            self.note_new_database(id.slot());
-        }
-        restoring::load(write, self)
-    }
-
     /// Returns the expiry of a value that is written now with this time to live; 0 if it never expires. If the sum overflows, returns the
     /// largest possible time, so that the value practically never expires.
     pub(crate) fn expiry_after(&self, ttl_ms: u64) -> u64 {
@@ -405,7 +392,7 @@ impl<'v> Transaction<'v> {
     }
 
     /// Drops the [`Guard`](crate::Guard) if it covers a key that is about to change.
-    fn note_change(&mut self, key: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn note_change(&mut self, key: &[u8]) -> Result<(), Failure> {
         if let Some(guard) = self.head.guard
             && guard.slot == routing::slot(key)
             && !(guard.creations_only && self.read(Table::Data, key)?.is_some())

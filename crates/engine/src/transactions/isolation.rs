@@ -13,7 +13,8 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::SlotRange;
 
 use super::footprint::{is_within, lock_name, only_user};
-use super::{Footprint, Needs, RemoteData, Replay, lock_name_of_user, locks};
+use super::{Footprint, Needs, RemoteData, lock_name_of_user, locks};
+use crate::state::isolated::{IsolatedView, Reach, Replay};
 use crate::state::per_table::is_empty_range;
 use crate::tables::{DatabaseId, database_keys};
 use crate::{Scope, ShardHead, View, ViewError, Visit};
@@ -28,17 +29,6 @@ pub struct Boundary {
     pub slots: SlotRange,
     /// Whether the cluster's feature level allows transactions across shards. If not, a scan sees only this shard.
     pub is_open: bool,
-}
-
-/// Whose keys a scan must see. It may see others, too.
-#[derive(Clone, Copy, Debug)]
-pub enum Reach<'r> {
-    /// Those of these users.
-    Users(&'r [&'r [u8]]),
-    /// Those of this shard, and of these users.
-    Shard(&'r [&'r [u8]]),
-    /// Everybody's.
-    Cluster,
 }
 
 /// The locks that are in a command's way.
@@ -113,12 +103,6 @@ impl<'v> Isolation<'v> {
         Isolation { remote: Some(remote), ..self }
     }
 
-    /// Whether the run has met a lock, or missed data.
-    #[inline]
-    pub fn is_discarded(&self) -> bool {
-        self.is_discarded.get()
-    }
-
     /// Returns why the run is discarded, if it is. What it needs includes all keys and databases that the request names.
     pub fn take_interruption(&self) -> Option<Interruption> {
         if !self.is_discarded() {
@@ -147,27 +131,9 @@ impl<'v> Isolation<'v> {
         effects.extract_if(.., |effect| self.is_remote(effect.table(), &effect.key)).collect()
     }
 
-    pub(crate) fn refusal(&self) -> Option<&'v Failure> {
-        self.remote?.refusal.as_ref()
-    }
-
-    pub(crate) fn replay(&self) -> Option<Replay> {
-        self.remote.map(|remote| remote.replay)
-    }
-
     #[inline]
     fn is_remote_user(&self, user: &[u8]) -> bool {
         user != self.home_user && !self.boundary.slots.has_key(user)
-    }
-
-    #[inline]
-    pub(crate) fn is_remote(&self, table: Table, key: &[u8]) -> bool {
-        lock_name(table, key).is_some_and(|user| self.is_remote_user(&user))
-    }
-
-    /// Returns how many bytes the owner of an entry has stored, if that is in another shard.
-    pub(crate) fn remote_stored_bytes(&self, table: Table, key: &[u8], owner: &[u8]) -> Option<u64> {
-        self.is_remote(table, key).then(|| self.remote.map_or(0, |remote| remote.stored_bytes(owner)))
     }
 
     fn known(&self, table: Table, key: &[u8], user: &[u8]) -> Option<Option<Bytes>> {
@@ -220,31 +186,6 @@ impl<'v> Isolation<'v> {
         self.check_bucket(locks::bucket_of(user), user, |lock| lock.users.iter().any(|locked| locked == user))
     }
 
-    /// Checks a write, which may not have read its key.
-    #[inline]
-    pub(crate) fn check_write(&self, table: Table, key: &[u8]) -> Result<(), ViewError> {
-        let Some(user) = lock_name(table, key) else { return Ok(()) };
-        if self.is_remote_user(&user) {
-            if !self.has_locked(&user) {
-                // The next run may read the key. A database that read as absent writes pages that it would never read.
-                self.miss(&user, Some((table, key)).filter(|_| table == Table::Data));
-            }
-        } else if self.buckets != 0 {
-            self.check_user(&user)?;
-            let has_key = |lock: &StoredLock| lock.ranges.iter().any(|range| is_within(key, &range.start, &range.end));
-            self.check_bucket(locks::RANGES, &user, |lock| table == Table::Data && has_key(lock))?;
-        }
-        Ok(())
-    }
-
-    /// Like [`View::get`], but another shard's entry that was not read counts as missing.
-    pub(crate) fn get_if_known(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        match lock_name(table, key).filter(|user| self.is_remote_user(user)) {
-            Some(user) => Ok(self.known(table, key, &user).flatten()),
-            None => self.local.get(table, key),
-        }
-    }
-
     /// Checks this shard's locks for a scan. Returns the slots of other shards that it needs, each with the one user that it needs there,
     /// or with an empty name.
     fn begin_scan<'u>(
@@ -276,8 +217,78 @@ impl<'v> Isolation<'v> {
         }
         Ok(if self.boundary.is_open { elsewhere } else { Vec::new() })
     }
+}
 
-    /// Scans `TABLE_DATA`. A key that a split has given to another shard, and which does not exist there, is visited with an empty value.
+impl View for Isolation<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        let Some(user) = lock_name(table, key) else { return self.local.get(table, key) };
+        if !self.is_remote_user(&user) {
+            self.check_user(&user)?;
+            return self.local.get(table, key);
+        }
+        if let Some(known) = self.known(table, key, &user) {
+            return Ok(known);
+        }
+        self.miss(&user, Some((table, key)));
+        // SQLite would keep a page that reads as absent in its cache.
+        match table == Table::Sql && database_keys::database_of_page(key).is_some() {
+            true => Err(ViewError("the page is in another shard".to_owned())),
+            false => Ok(None),
+        }
+    }
+
+    /// Other tables than `TABLE_DATA` are only scanned in this shard.
+    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+        match table {
+            Table::Data => self.scan_keys(Reach::Cluster, start, end, visit),
+            _ => self.local.scan(table, start, end, visit),
+        }
+    }
+}
+
+impl IsolatedView for Isolation<'_> {
+    fn is_discarded(&self) -> bool {
+        self.is_discarded.get()
+    }
+
+    fn replay(&self) -> Option<Replay> {
+        self.remote.map(|remote| remote.replay)
+    }
+
+    fn refusal(&self) -> Option<&Failure> {
+        self.remote?.refusal.as_ref()
+    }
+
+    fn is_remote(&self, table: Table, key: &[u8]) -> bool {
+        lock_name(table, key).is_some_and(|user| self.is_remote_user(&user))
+    }
+
+    fn remote_stored_bytes(&self, table: Table, key: &[u8], owner: &[u8]) -> Option<u64> {
+        self.is_remote(table, key).then(|| self.remote.map_or(0, |remote| remote.stored_bytes(owner)))
+    }
+
+    fn check_write(&self, table: Table, key: &[u8]) -> Result<(), ViewError> {
+        let Some(user) = lock_name(table, key) else { return Ok(()) };
+        if self.is_remote_user(&user) {
+            if !self.has_locked(&user) {
+                // The next run may read the key. A database that read as absent writes pages that it would never read.
+                self.miss(&user, Some((table, key)).filter(|_| table == Table::Data));
+            }
+        } else if self.buckets != 0 {
+            self.check_user(&user)?;
+            let has_key = |lock: &StoredLock| lock.ranges.iter().any(|range| is_within(key, &range.start, &range.end));
+            self.check_bucket(locks::RANGES, &user, |lock| table == Table::Data && has_key(lock))?;
+        }
+        Ok(())
+    }
+
+    fn get_if_known(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        match lock_name(table, key).filter(|user| self.is_remote_user(user)) {
+            Some(user) => Ok(self.known(table, key, &user).flatten()),
+            None => self.local.get(table, key),
+        }
+    }
+
     fn scan_keys(&self, reach: Reach<'_>, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
         if is_empty_range(start, end) {
             return Ok(());
@@ -318,45 +329,5 @@ impl<'v> Isolation<'v> {
             });
         }
         Ok(())
-    }
-}
-
-impl View for Isolation<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        let Some(user) = lock_name(table, key) else { return self.local.get(table, key) };
-        if !self.is_remote_user(&user) {
-            self.check_user(&user)?;
-            return self.local.get(table, key);
-        }
-        if let Some(known) = self.known(table, key, &user) {
-            return Ok(known);
-        }
-        self.miss(&user, Some((table, key)));
-        // SQLite would keep a page that reads as absent in its cache.
-        match table == Table::Sql && database_keys::database_of_page(key).is_some() {
-            true => Err(ViewError("the page is in another shard".to_owned())),
-            false => Ok(None),
-        }
-    }
-
-    /// Other tables than `TABLE_DATA` are only scanned in this shard.
-    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
-        Within(self, Reach::Cluster).scan(table, start, end, visit)
-    }
-}
-
-/// A view whose scans of `TABLE_DATA` have a limited reach.
-pub(crate) struct Within<'w>(pub(crate) &'w Isolation<'w>, pub(crate) Reach<'w>);
-
-impl View for Within<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        self.0.get(table, key)
-    }
-
-    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
-        match table {
-            Table::Data => self.0.scan_keys(self.1, start, end, visit),
-            _ => self.0.local.scan(table, start, end, visit),
-        }
     }
 }

@@ -23,7 +23,7 @@ pub mod participant;
 mod remote_data;
 
 pub use self::footprint::{Footprint, lock_name_of_user};
-pub(crate) use self::isolation::Within;
-pub use self::isolation::{Blocked, Boundary, Interruption, Isolation, Reach};
+pub use self::isolation::{Blocked, Boundary, Interruption, Isolation};
 pub use self::needs::Needs;
-pub use self::remote_data::{RemoteData, Replay};
+pub use self::remote_data::RemoteData;
+pub use crate::state::isolated::{IsolatedView, Reach, Replay};

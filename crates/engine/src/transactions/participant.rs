@@ -14,7 +14,7 @@ use prost::Message as _;
 use super::locks;
 use crate::tables::database_keys::{database_of_entry, database_of_page, page_key, page_prefix};
 use crate::tables::owner_of;
-use crate::{Transaction, effect};
+use crate::{Transaction, effect, restoring};
 
 /// A database's entry comes with this much of its first pages, in bytes, and a page with this much of the following ones.
 const FIRST_PAGES_BYTES: usize = 64 << 10;
@@ -147,8 +147,20 @@ pub fn release(
     let tokens = locks::remove(tx, command.transaction_id, command.buckets)?;
     if tokens.iter().any(|token| command.tokens.contains(token)) {
         for write in &command.writes {
-            open(write)?.map_or(Ok(()), |write| tx.apply_remote(&write))?;
+            open(write)?.map_or(Ok(()), |write| apply(&write, tx))?;
         }
     }
     Ok(())
+}
+
+/// Applies a write that another shard has committed. It keeps its version, and no limit applies.
+fn apply(write: &Effect, tx: &mut Transaction<'_>) -> Result<(), Failure> {
+    if write.table() == Table::Data {
+        tx.note_change(&write.key)?;
+    } else if let Some(id) = database_of_entry(&write.key).filter(|_| tx.head().guard.is_some())
+        && tx.read(write.table(), &write.key)?.is_none()
+    {
+        tx.note_new_database(id.slot());
+    }
+    restoring::load(write, tx)
 }

@@ -10,16 +10,8 @@ use prost::Message as _;
 
 use super::footprint::is_within;
 use crate::effect;
+use crate::state::isolated::Replay;
 use crate::state::per_table::{PerTable, range};
-
-/// Makes a procedure's runs alike, so that keys which it makes from the time or from random numbers settle.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Replay {
-    /// The seed of its random numbers.
-    pub seed: [u8; 32],
-    /// The time that it sees, in Unix milliseconds. `None`: the shard's.
-    pub now_ms: Option<u64>,
-}
 
 /// The answers to a transaction's Locks. Nobody else can change this data until the locks are released.
 #[derive(Clone, Debug, Default)]

@@ -1,0 +1,70 @@
+//! What a transaction needs from a view that respects locks and reaches other shards. `crate::transactions` implements it.
+
+use bytes::Bytes;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::Table;
+
+use crate::{View, ViewError, Visit};
+
+/// Whose keys a scan must see. It may see others, too.
+#[derive(Clone, Copy, Debug)]
+pub enum Reach<'r> {
+    /// Those of these users.
+    Users(&'r [&'r [u8]]),
+    /// Those of this shard, and of these users.
+    Shard(&'r [&'r [u8]]),
+    /// Everybody's.
+    Cluster,
+}
+
+/// Makes a procedure's runs alike, so that keys which it makes from the time or from random numbers settle.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Replay {
+    /// The seed of its random numbers.
+    pub seed: [u8; 32],
+    /// The time that it sees, in Unix milliseconds. `None`: the shard's.
+    pub now_ms: Option<u64>,
+}
+
+/// The view of one run of a command.
+pub trait IsolatedView: View {
+    /// Whether the run has met a lock, or missed data.
+    fn is_discarded(&self) -> bool;
+
+    /// Returns what a procedure must see in each run of a transaction across shards.
+    fn replay(&self) -> Option<Replay>;
+
+    /// Returns the limit that the transaction has exceeded, if any.
+    fn refusal(&self) -> Option<&Failure>;
+
+    /// Whether an entry belongs to another shard.
+    fn is_remote(&self, table: Table, key: &[u8]) -> bool;
+
+    /// Returns how many bytes the owner of an entry has stored, if that is in another shard.
+    fn remote_stored_bytes(&self, table: Table, key: &[u8], owner: &[u8]) -> Option<u64>;
+
+    /// Checks a write, which may not have read its key.
+    fn check_write(&self, table: Table, key: &[u8]) -> Result<(), ViewError>;
+
+    /// Like [`View::get`], but another shard's entry that was not read counts as missing.
+    fn get_if_known(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError>;
+
+    /// Scans `TABLE_DATA`. A key that a split has given to another shard, and which does not exist there, is visited with an empty value.
+    fn scan_keys(&self, reach: Reach<'_>, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError>;
+}
+
+/// A view whose scans of `TABLE_DATA` have a limited reach.
+pub(crate) struct Within<'w>(pub(crate) &'w dyn IsolatedView, pub(crate) Reach<'w>);
+
+impl View for Within<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        self.0.get(table, key)
+    }
+
+    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+        match table {
+            Table::Data => self.0.scan_keys(self.1, start, end, visit),
+            _ => self.0.scan(table, start, end, visit),
+        }
+    }
+}
