@@ -115,7 +115,7 @@ impl SqlCommands {
         let outcome = evaluate(self, transaction);
         let write_bytes = transaction.write_set_bytes().saturating_sub(written_before);
         let Some(meters) = &mut self.meters else { return outcome };
-        if !self.databases.as_ref().is_some_and(Databases::has_yielded) {
+        if !self.databases.as_ref().is_some_and(Databases::has_yielded) && !transaction.is_discarded() {
             // If the request was prepared, its statements ran before it began here.
             let ran =
                 if matches!(kind, RequestKind::Execute | RequestKind::Batch) { self.spent.cpu } else { Duration::ZERO };
