@@ -103,7 +103,7 @@ async fn every_restore_of_a_bank_has_the_right_total() -> TestResult {
         async move { transfer(&client, pair[0], pair[1], amount).await }
     });
     let (url, cirrus) = (cluster.begin_archive().await?, cluster.command_line());
-    let request = |backup_number, until| RestoreRequest { url: url.clone(), backup_number, until };
+    let request = |backup_number, until| RestoreRequest { pause_timers: false, url: url.clone(), backup_number, until };
     let first_ms = moment().await?;
     writers.wait_for(size(30, 300)).await?;
     cirrus.json(&["cluster", "split", "--to", "5", "--no-wait"]).await?;

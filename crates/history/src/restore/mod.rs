@@ -3,7 +3,7 @@
 //! Keys and pages go to the shards that have their slots now, as they are read. Sessions, the progress of schedules and the catalog's
 //! definitions are collected in memory, and loaded last. While the layout names a restore, the shards refuse all other requests.
 //!
-//! No transaction is cut in half. The logs are loaded up to shortly before the wanted moment, `survey` reads what follows, and `cut` decides
+//! No transaction is cut in half. The logs are loaded up to just before the wanted moment, `survey` reads what follows, and `cut` decides
 //! where each log ends, and which writes of committed transactions must still be applied.
 
 mod cut;
