@@ -202,7 +202,7 @@ async fn the_changes_name_their_transaction_and_show_a_user_only_its_own_part() 
     assert!(watched.contains(&format!("batch (transaction {id})  {bob} = 5")), "{watched}");
 
     cluster.account("app", &["allow read,write"]).await?;
-    let token = cirrus.token(&["--account", "app", "--user", bob]).await?;
+    let token = cirrus.token(&["--account", "app", "--only-user", bob]).await?;
     let request = FollowRequest {
         start: Some(Start::SinceMs(1)),
         user: bob.clone().into(),
