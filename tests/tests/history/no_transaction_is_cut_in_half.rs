@@ -261,8 +261,16 @@ async fn a_users_restore_names_its_partners_and_can_take_them_along() -> TestRes
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_recovery_names_the_transactions_of_which_it_loses_one_side() -> TestResult {
     let (mut cluster, client) = TestCluster::with_shape(5, 2).await?;
-    let status =
-        eventually("the replicas have spread", async || check_replicated(&client, &[1, 2, 3, 4, 5]).await).await?;
+    let status = eventually("the replicas have spread, and no move is under way", async || {
+        let status = check_replicated(&client, &[1, 2, 3, 4, 5]).await?;
+        for shard in [1, 2] {
+            let voters = Vec::from_iter(BTreeSet::from_iter(status.shards[shard].voters.clone()));
+            ensure!(voters.len() == 3, "shard {shard} has the voters {voters:?}");
+            verify_identical(&client, vec![shard as u32], &voters).await?;
+        }
+        Ok(status)
+    })
+    .await?;
     let only_in = |one: usize, other: usize| {
         status.shards[one].voters.iter().copied().find(|id| !status.shards[other].voters.contains(id)).context("a node")
     };

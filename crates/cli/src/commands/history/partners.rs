@@ -11,6 +11,11 @@ use crate::output::{self, cell, insert_bytes, time_with_ms};
 
 /// Prints nothing if there are no partners.
 pub(super) fn print(format: Format, partners: &Partners, are_restored: bool) -> io::Result<()> {
+    // This is a warning and no result, and the restore itself may still fail.
+    if !partners.problem.is_empty() && !matches!(format, Format::Json) {
+        output::explain(text(partners, are_restored));
+        return Ok(());
+    }
     match format {
         _ if partners.count == 0 && partners.problem.is_empty() => Ok(()),
         Format::Json => output::json(&object(partners, are_restored)),
