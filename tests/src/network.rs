@@ -2,8 +2,8 @@
 //!
 //! Each node advertises the address of a relay, and other nodes send everything to this relay. To know whether a link is cut, the relay
 //! must know which node opened a connection, but all connections come from 127.0.0.1. Therefore the relay looks the connection's socket up
-//! in `/proc/net/tcp`, and finds the process that owns it. On a machine with thousands of connections, this search is slow and delays all
-//! links, so the relay does it only after a link is cut.
+//! in `/proc/net/tcp`, and finds the process that owns it. On a machine with thousands of connections, this search takes seconds. So the
+//! relay searches only after a link is cut, on another thread, and once for all connections that it has accepted until then.
 //!
 //! A cut link behaves like an unplugged cable: no bytes arrive, connections stay open, and new connections are accepted but get no answer.
 //! Bytes that are sent while it is cut arrive after the repair. Connections from other processes, such as the test itself, are never cut.
@@ -11,13 +11,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{OnceCell, oneshot, watch};
 
 /// A direction of a link: the id of the node that sends, and the id of the node that receives.
 type Direction = (u64, u64);
@@ -26,14 +27,14 @@ type Direction = (u64, u64);
 pub struct Network {
     addresses: BTreeMap<u64, SocketAddr>,
     cut: watch::Sender<BTreeSet<Direction>>,
-    processes: Arc<Mutex<BTreeMap<u64, u32>>>,
+    callers: Arc<Callers>,
     _stop: oneshot::Sender<()>,
 }
 
 impl Network {
     /// Starts a relay for the gRPC address of each of these nodes.
     pub fn start(nodes: &BTreeMap<u64, SocketAddr>) -> Result<Network> {
-        let processes = Arc::new(Mutex::new(BTreeMap::new()));
+        let callers = Arc::new(Callers::default());
         let (cut, cut_watch) = watch::channel(BTreeSet::new());
         let (stop, stopped) = oneshot::channel::<()>();
         let mut addresses = BTreeMap::new();
@@ -42,7 +43,7 @@ impl Network {
             let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("a relay's port")?;
             listener.set_nonblocking(true)?;
             addresses.insert(node_id, listener.local_addr()?);
-            relays.push((listener, Relay { node_id, target, processes: processes.clone(), cut: cut_watch.clone() }));
+            relays.push((listener, Relay { node_id, target, callers: callers.clone(), cut: cut_watch.clone() }));
         }
         // The relays have their own thread, so that a busy test does not slow them down.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -58,7 +59,7 @@ impl Network {
                 let _ = stopped.await;
             });
         })?;
-        Ok(Network { addresses, cut, processes, _stop: stop })
+        Ok(Network { addresses, cut, callers, _stop: stop })
     }
 
     /// Returns the address of a node's relay, at which other nodes reach the node.
@@ -68,7 +69,7 @@ impl Network {
 
     /// Sets the process id of a node, by which the relays recognise the node's connections.
     pub fn set_process(&self, node_id: u64, process_id: u32) {
-        self.processes.lock().unwrap_or_else(PoisonError::into_inner).insert(node_id, process_id);
+        self.callers.processes.lock().unwrap_or_else(PoisonError::into_inner).insert(node_id, process_id);
     }
 
     /// Cuts all links of a node, in both directions.
@@ -96,7 +97,7 @@ impl Network {
 struct Relay {
     node_id: u64,
     target: SocketAddr,
-    processes: Arc<Mutex<BTreeMap<u64, u32>>>,
+    callers: Arc<Callers>,
     cut: watch::Receiver<BTreeSet<Direction>>,
 }
 
@@ -104,7 +105,7 @@ impl Relay {
     async fn run(self, listener: TcpListener) {
         loop {
             match listener.accept().await {
-                Ok((incoming, peer)) => drop(tokio::spawn(self.clone().carry(incoming, peer))),
+                Ok((incoming, peer)) => drop(tokio::spawn(self.clone().carry(incoming, peer, Instant::now()))),
                 Err(error) => {
                     eprintln!("the relay of node {} cannot accept: {error}", self.node_id);
                     tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -113,9 +114,9 @@ impl Relay {
         }
     }
 
-    async fn carry(self, incoming: TcpStream, peer: SocketAddr) {
+    async fn carry(self, incoming: TcpStream, peer: SocketAddr, accepted_at: Instant) {
         let local = incoming.local_addr().ok();
-        let wire = Wire { relay: &self, peer, local, caller: OnceLock::new() };
+        let wire = Wire { relay: &self, peer, local, accepted_at, caller: OnceCell::new() };
         let mut cut = self.cut.clone();
         if wire.wait_until_whole(&mut cut, Way::In).await.is_err() {
             return;
@@ -132,34 +133,57 @@ impl Relay {
             () = wire.find_caller_once_cut(&mut cut) => {}
         }
     }
+}
 
+/// A socket's own address and that of its other end, as `/proc/net/tcp` writes them.
+type Ends = (String, String);
+
+/// Finds out which node has opened a connection.
+#[derive(Default)]
+struct Callers {
+    processes: Mutex<BTreeMap<u64, u32>>,
+    /// When the last search began, and the nodes' sockets that it has found.
+    found: tokio::sync::Mutex<Option<(Instant, BTreeMap<Ends, u64>)>>,
+}
+
+impl Callers {
     /// Returns the node whose process owns the other end of a connection.
-    fn node_behind(&self, peer: SocketAddr, local: Option<SocketAddr>) -> Option<u64> {
-        let inode = socket_inode(peer, local?)?;
-        let link = format!("socket:[{inode}]");
-        let processes = self.processes.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        processes.into_iter().find_map(|(node_id, process_id)| {
-            let mut files = std::fs::read_dir(format!("/proc/{process_id}/fd")).ok()?.flatten();
-            files
-                .any(|file| std::fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == link.as_str()))
-                .then_some(node_id)
-        })
+    async fn node_behind(&self, peer: SocketAddr, local: SocketAddr, accepted_at: Instant) -> Option<u64> {
+        let mut found = self.found.lock().await;
+        if found.as_ref().is_none_or(|(began, _)| *began <= accepted_at) {
+            let processes = self.processes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let began = Instant::now();
+            *found = Some((began, tokio::task::spawn_blocking(|| sockets_of(processes)).await.ok()?));
+        }
+        found.as_ref()?.1.get(&(hexadecimal(peer)?, hexadecimal(local)?)).copied()
     }
 }
 
-/// Returns the inode of the socket that is bound to `local_end` and connected to `remote_end`.
-fn socket_inode(local_end: SocketAddr, remote_end: SocketAddr) -> Option<u64> {
-    let hexadecimal = |address: SocketAddr| match address {
+/// Returns the sockets of these nodes' processes, each with its node.
+fn sockets_of(processes: BTreeMap<u64, u32>) -> BTreeMap<Ends, u64> {
+    let mut owners = BTreeMap::new();
+    for (node_id, process_id) in processes {
+        let files = std::fs::read_dir(format!("/proc/{process_id}/fd")).into_iter().flatten().flatten();
+        for target in files.filter_map(|file| std::fs::read_link(file.path()).ok()) {
+            let inode = target.to_str().and_then(|target| target.strip_prefix("socket:[")?.strip_suffix(']'));
+            owners.extend(inode.map(|inode| (inode.to_owned(), node_id)));
+        }
+    }
+    let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
+    let sockets = table.lines().skip(1).filter_map(|line| {
+        let mut fields = line.split_whitespace();
+        let (own, other, inode) = (fields.nth(1)?, fields.next()?, fields.nth(6)?);
+        owners.get(inode).map(|node_id| ((own.to_owned(), other.to_owned()), *node_id))
+    });
+    sockets.collect()
+}
+
+fn hexadecimal(address: SocketAddr) -> Option<String> {
+    match address {
         // The kernel prints the address as a number in the machine's byte order.
         SocketAddr::V4(v4) => Some(format!("{:08X}:{:04X}", u32::from_ne_bytes(v4.ip().octets()), v4.port())),
         SocketAddr::V6(_) => None,
-    };
-    let (local_end, remote_end) = (hexadecimal(local_end)?, hexadecimal(remote_end)?);
-    std::fs::read_to_string("/proc/net/tcp").ok()?.lines().skip(1).find_map(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let found = fields.get(1) == Some(&local_end.as_str()) && fields.get(2) == Some(&remote_end.as_str());
-        found.then(|| fields.get(9)?.parse().ok()).flatten()
-    })
+    }
 }
 
 /// The direction in which bytes travel: to the relay's node, or away from it.
@@ -174,26 +198,15 @@ struct Wire<'a> {
     relay: &'a Relay,
     peer: SocketAddr,
     local: Option<SocketAddr>,
+    accepted_at: Instant,
     /// The node that opened the connection, or `None` if another process did.
-    caller: OnceLock<Option<u64>>,
+    caller: OnceCell<Option<u64>>,
 }
 
 impl Wire<'_> {
-    fn caller(&self) -> Option<u64> {
-        *self.caller.get_or_init(|| self.relay.node_behind(self.peer, self.local))
-    }
-
-    fn is_cut(&self, cut: &BTreeSet<Direction>, way: Way) -> bool {
-        if cut.is_empty() {
-            return false;
-        }
-        let node_id = self.relay.node_id;
-        self.caller().is_some_and(|caller| {
-            cut.contains(&match way {
-                Way::In => (caller, node_id),
-                Way::Out => (node_id, caller),
-            })
-        })
+    async fn caller(&self) -> Option<u64> {
+        let find = async || self.relay.callers.node_behind(self.peer, self.local?, self.accepted_at).await;
+        *self.caller.get_or_init(find).await
     }
 
     /// Waits as long as the link is cut in this direction. Fails if the network is dropped.
@@ -202,13 +215,21 @@ impl Wire<'_> {
         cut: &mut watch::Receiver<BTreeSet<Direction>>,
         way: Way,
     ) -> Result<(), watch::error::RecvError> {
-        cut.wait_for(|cut| !self.is_cut(cut, way)).await.map(drop)
+        if cut.borrow().is_empty() {
+            return Ok(());
+        }
+        let Some(caller) = self.caller().await else { return Ok(()) };
+        let direction = match way {
+            Way::In => (caller, self.relay.node_id),
+            Way::Out => (self.relay.node_id, caller),
+        };
+        cut.wait_for(|cut| !cut.contains(&direction)).await.map(drop)
     }
 
     /// Finds the caller as soon as any link is cut, because this is no longer possible after the caller has closed its end. Never returns.
     async fn find_caller_once_cut(&self, cut: &mut watch::Receiver<BTreeSet<Direction>>) {
         if cut.wait_for(|cut| !cut.is_empty()).await.is_ok() {
-            self.caller();
+            self.caller().await;
         }
         std::future::pending().await
     }
