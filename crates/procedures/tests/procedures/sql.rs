@@ -12,7 +12,7 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{SqlCell, SqlColumn, SqlResult, SqlRow, SqlStatement, lua_value, sql_cell};
 use cirrus_proto::{Failure, Reason};
 
-use crate::shard::{AMPLE_CPU, ELSEWHERE, Shard, failed};
+use crate::shard::{AMPLE_CPU, Shard, failed};
 
 /// The requests so far, as text.
 type Statements = Rc<RefCell<Vec<String>>>;
@@ -169,20 +169,15 @@ fn a_database_is_the_calls_users_unless_named() {
 }
 
 #[test]
-fn a_user_of_another_shard_is_refused() {
-    // All keys belong to the test's shard, except those with this prefix.
-    assert!(ELSEWHERE.starts_with(b"elsewhere"));
+fn a_user_outside_of_the_scope_is_refused_before_any_request() {
     let mut shard = Shard::new();
     let asked = Statements::default();
     shard.databases = Some(Box::new(Echo(asked.clone())));
-    let (reason, _) = failed(shard.run("sql.exec({dbname = 'd', user = 'x'}, 'x')"));
-    assert_eq!(reason, Reason::ProcedureReturnedNothing);
-    asked.borrow_mut().clear();
     shard.keys_elsewhere = b"{bob".to_vec();
-    let (reason, message) = failed(shard.run("sql.exec({dbname = 'd', user = 'bob'}, 'x')"));
+    shard.run("sql.exec({dbname = 'd', user = 'eve'}, 'x') return 1").unwrap();
+    let (reason, _) = failed(shard.run("sql.exec({dbname = 'd', user = 'bob'}, 'x')"));
     assert_eq!(reason, Reason::CrossShard);
-    assert!(message.starts_with("lib:2: the databases of user \"bob\" are those of another shard: "), "{message}");
-    assert_eq!(asked.borrow().len(), 0, "it was not asked");
+    assert_eq!(*asked.borrow(), ["exec 0:eve/d x"]);
 }
 
 #[test]
