@@ -75,6 +75,11 @@ impl Failure {
         Failure::new(Reason::CrossShard, text)
     }
 
+    /// Creates the failure of a new node, which cannot tell yet whether a request may use several shards.
+    pub fn unknown_feature_level() -> Self {
+        Failure::new(Reason::NotReady, "the node has not read the cluster's feature level yet")
+    }
+
     /// Adds a detail for programs.
     #[must_use]
     pub fn with(mut self, name: &str, value: impl fmt::Display) -> Self {

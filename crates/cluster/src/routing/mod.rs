@@ -184,10 +184,7 @@ impl Router {
             Some(command::Kind::SqlImport(part)) if part.first_page > 1 => None,
             _ => Some(shares.enter(Claim::of_command(&command), &policy, deadline).await?),
         };
-        let level = self.replication.feature_level();
-        let executed =
-            shard.execute(command, deadline).await.map_err(|failure| unless_level_is_unknown(failure, level));
-        Ok(Routed { value: executed?, leader_address: None })
+        Ok(Routed { value: shard.execute(command, deadline).await?, leader_address: None })
     }
 
     async fn forward_command(
@@ -254,7 +251,7 @@ impl Router {
         let level = self.replication.feature_level();
         let Some(query::Kind::Call(request)) = query.kind.as_ref().filter(|_| level >= feature_level::TRANSACTIONS)
         else {
-            return Err(unless_level_is_unknown(failure, level));
+            return Err(if level < feature_level::LAYOUT { Failure::unknown_feature_level() } else { failure });
         };
         let kind = Some(command::Kind::ReadCall(ReadCall { request: Some(request.clone()) }));
         let command = Command { kind, caller: query.caller.clone() };
@@ -333,14 +330,6 @@ impl Router {
 /// Whether this node's replica of the shard may serve a read with that consistency. A data shard's learner may still be empty.
 pub(crate) fn may_read(shard: &Shard, consistency: ReadConsistency) -> bool {
     shard.leads() || consistency == ReadConsistency::Stale && (shard.id() == CATALOG_SHARD || shard.is_established())
-}
-
-/// Turns CROSS_SHARD into NOT_READY on a new node. It assumes the first feature level until it has read the catalog.
-fn unless_level_is_unknown(failure: Failure, level: u32) -> Failure {
-    match failure.reason == Reason::CrossShard && level < feature_level::LAYOUT {
-        true => Failure::new(Reason::NotReady, "the node has not read the cluster's feature level yet"),
-        false => failure,
-    }
 }
 
 /// Creates the failure that reports a shard's unexpected answer.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use cirrus_engine::{describe, sessions, slots_of_command};
 use cirrus_proto::internal::v1::{Command, StoredLayout};
 use cirrus_proto::v1::SlotRange;
-use cirrus_proto::{Failure, ShardMap, feature_level, routing};
+use cirrus_proto::{Failure, Reason, ShardMap, feature_level, routing};
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
@@ -73,8 +73,10 @@ impl Router {
         {
             return Ok(map.read().find(first.first).0);
         }
-        let found =
-            shard_of_command(command, &map.read()).map_err(|failure| super::unless_level_is_unknown(failure, level));
+        let found = shard_of_command(command, &map.read()).map_err(|failure| match failure.reason {
+            Reason::CrossShard if level < feature_level::LAYOUT => Failure::unknown_feature_level(),
+            _ => failure,
+        });
         found.or_else(|failure| {
             // The request may have run before a split or a restore separated its keys. The shard of its first key then still has the reply.
             let is_restored = self.cluster.layout().origin().is_some();

@@ -32,7 +32,7 @@ impl fmt::Debug for CatalogHandlers<'_> {
 
 impl Handlers for CatalogHandlers<'_> {
     fn check(&self, trigger: Trigger, procedure: &str, key: &[u8]) -> Result<(), Failure> {
-        self.catalog.read(catalog::check_has_timers)?;
+        catalog::check_level_has_timers(self.catalog.feature_level())?;
         if self.policy.is_enforced() {
             let keys = [&self.request.key].into_iter().chain(&self.request.more_keys);
             let users: Vec<&[u8]> = keys.map(|key| routing_key(key)).collect();

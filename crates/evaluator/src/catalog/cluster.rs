@@ -35,10 +35,15 @@ pub fn cluster(view: &dyn View) -> Result<Option<pb::StoredCluster>, Failure> {
 }
 
 /// Fails with CHANGE_REFUSED before the feature level of timers and messages. Version 0.2 would lose them, and let clients call handlers.
-pub(crate) fn check_has_timers(reads: &dyn Reads) -> Result<(), Failure> {
+pub(super) fn check_has_timers(reads: &dyn Reads) -> Result<(), Failure> {
     let cluster =
         reads.get(CLUSTER_KEY)?.map(|bytes| decode::<pb::StoredCluster>("cluster entry", bytes)).transpose()?;
-    let (level, needed) = (cluster.map_or(0, |cluster| cluster.feature_level), feature_level::TRANSACTIONS);
+    check_level_has_timers(cluster.map_or(0, |cluster| cluster.feature_level))
+}
+
+/// Like [`check_has_timers`], for a level that is known already.
+pub(crate) fn check_level_has_timers(level: u32) -> Result<(), Failure> {
+    let needed = feature_level::TRANSACTIONS;
     if level < needed {
         let text = format!(
             "timers and messages need feature level {needed}, and the cluster is still at level {level}: see `cirrus upgrade status`"

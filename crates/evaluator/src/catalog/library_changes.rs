@@ -45,7 +45,7 @@ pub(crate) fn upload(
             Ok(found)
         })?;
     if inspected.declarations.iter().any(|declaration| declaration.trigger() != v1::Trigger::Unspecified) {
-        super::check_has_timers(reads)?;
+        super::cluster::check_has_timers(reads)?;
     }
     let required = |pin: &v1::LibraryPin| inspected.requires.iter().any(|requirement| requirement.written == pin.name);
     if let Some(pin) = request.pins.iter().find(|pin| !required(pin)) {

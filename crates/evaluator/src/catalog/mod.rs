@@ -31,7 +31,7 @@ mod view;
 pub use self::backups::backups;
 pub(crate) use self::backups::change_backups;
 pub use self::cluster::{KnownNode, cluster, nodes};
-pub(crate) use self::cluster::{check_has_timers, create_cluster, register_node};
+pub(crate) use self::cluster::{check_level_has_timers, create_cluster, register_node};
 pub use self::events::events;
 pub(crate) use self::layout::change_layout;
 pub use self::layout::layout;

@@ -36,8 +36,8 @@ pub(crate) struct CatalogHandle {
     replication: OnceLock<(Weak<Replication>, u32)>,
     libraries: LibraryCache,
     schemas: SchemaCache,
-    /// Whether the cluster is known to allow transactions across shards.
-    has_transactions: AtomicBool,
+    /// Whether the cluster is known to be at the highest feature level that this program supports.
+    has_newest_level: AtomicBool,
 }
 
 /// The library version that a call runs, according to this node's catalog.
@@ -78,14 +78,26 @@ impl CatalogHandle {
     }
 
     /// Returns where the data shard with this head ends.
+    ///
+    /// # Errors
+    /// NOT_READY on a new node, which assumes the first feature level until it has read the catalog. A scan would see only one shard there.
     pub(crate) fn boundary(&self, shard_id: u32, head: &ShardHead) -> Result<Boundary, Failure> {
-        let is_open = self.has_transactions.load(Relaxed) || {
-            let replication = self.replication.get().and_then(|(replication, _)| replication.upgrade());
-            let is_open =
-                replication.is_some_and(|replication| replication.feature_level() >= feature_level::TRANSACTIONS);
-            self.has_transactions.fetch_or(is_open, Relaxed) || is_open
-        };
-        Ok(Boundary { slots: self.slots_of(shard_id, head)?, is_open })
+        let (slots, level) = (self.slots_of(shard_id, head)?, self.feature_level());
+        if level < feature_level::LAYOUT && slots != SlotRange::ALL {
+            return Err(Failure::unknown_feature_level());
+        }
+        Ok(Boundary { slots, is_open: level >= feature_level::TRANSACTIONS })
+    }
+
+    /// Returns the feature level that is in force on this node.
+    pub(crate) fn feature_level(&self) -> u32 {
+        if self.has_newest_level.load(Relaxed) {
+            return feature_level::MAX;
+        }
+        let replication = self.replication.get().and_then(|(replication, _)| replication.upgrade());
+        let level = replication.map_or(feature_level::FIRST, |replication| replication.feature_level());
+        self.has_newest_level.fetch_or(level >= feature_level::MAX, Relaxed);
+        level
     }
 
     /// Waits until this node's catalog has reached the log index that the command names, if any. The index comes from another node and may
