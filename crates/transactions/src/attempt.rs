@@ -97,6 +97,10 @@ impl<'a> Attempt<'a> {
             {
                 RunOutcome::Incomplete(needs) => needs,
                 RunOutcome::Conflict => return Ending::Conflict(None),
+                RunOutcome::Closed => {
+                    let text = "the home shard has lost its leader, or a locked user is being erased";
+                    return Ending::Unavailable(Failure::new(Reason::NotReady, text));
+                }
                 RunOutcome::Ended(result, commit) => {
                     self.decision = match (&*result, commit) {
                         (Ok(_), Some(commit)) => Decision::Committed(commit),

@@ -121,7 +121,7 @@ impl Conflicts {
     pub(crate) fn divert(&self, envelope: Envelope, obstacle: Obstacle, now_ms: u64, parking: &mut Parking) {
         match obstacle {
             Obstacle::Locks(blocked, is_reserved) => self.wait_or_die(envelope, blocked, is_reserved, now_ms, parking),
-            Obstacle::Closed => discard(envelope, RunOutcome::Conflict),
+            Obstacle::Closed => discard(envelope, RunOutcome::Closed),
             Obstacle::OtherShards(needs, _) if envelope.run.is_some() => {
                 discard(envelope, RunOutcome::Incomplete(needs))
             }

@@ -49,6 +49,8 @@ pub enum RunOutcome {
     Incomplete(Needs),
     /// The run was discarded, and the transaction must release its locks and begin again.
     Conflict,
+    /// The same, since the term has ended, or this node and another shard disagree on whether a user was erased. That may last a while.
+    Closed,
 }
 
 /// What the executor gets with the command, and what it tells the coordinator besides the reply.
