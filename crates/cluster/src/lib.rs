@@ -77,7 +77,7 @@ pub use replicas::reader::{REQUEST_TIMEOUT, ReplicaReader, check_cursor, read_pa
 pub use replicas::removal::ReplicaRemoval;
 pub use replicas::split_reasons::SplitReasons;
 pub use replicas::trends::Trends;
-pub use routing::{Queued, Route, Routed, Router};
+pub use routing::{Queued, Route, Routed, Router, unexpected};
 pub use status::metrics::StatusMetrics;
 pub use status::survey::{Survey, Surveyor};
 pub use status::{LocalStatus, ReportedConfig};

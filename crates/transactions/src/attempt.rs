@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_cluster::Router;
+use cirrus_cluster::{Router, unexpected};
 use cirrus_engine::transactions::{RemoteData, Replay};
 use cirrus_engine::{Space, describe};
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Age, Command, Lock, LockReceipt, Locked, reply};
+use cirrus_proto::internal::v1::{Age, Lock, LockReceipt, Locked, reply};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{CommandResult, Handover, OpenTransaction, RunOutcome, Shard};
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::completion::{Decision, Unfinished};
+use crate::completion::{Decision, Unfinished, send};
 use crate::progress::Progress;
 
 /// Maximum number of runs. A procedure needs one for each key that it only finds in another shard's value.
@@ -217,10 +217,9 @@ impl<'a> Attempt<'a> {
     }
 
     async fn send(&self, shard_id: u32, lock: &Lock, deadline: Instant) -> Result<Locked, Failure> {
-        let routed = self.router.command(shard_id, Command::own(Kind::Lock(lock.clone())), deadline, true).await?;
-        match routed.value.reply.kind {
-            Some(reply::Kind::Locked(locked)) => Ok(locked),
-            _ => Err(Failure::internal(format!("shard {shard_id} answered a lock with something else"))),
+        match send(self.router, shard_id, Kind::Lock(lock.clone()), deadline).await? {
+            reply::Kind::Locked(locked) => Ok(locked),
+            other => Err(unexpected(other)),
         }
     }
 }

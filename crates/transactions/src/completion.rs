@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_cluster::{Router, log_failure};
+use cirrus_cluster::{Router, log_failure, unexpected};
 use cirrus_engine::transactions::commits;
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, ForgetCommit, LockReceipt, Release, Resolve, StoredCommit, reply};
 use cirrus_proto::v1::SlotRange;
-use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -116,7 +116,7 @@ impl Completion {
             }
         }
         let releases = shards.iter().map(|(shard_id, (slots, _))| {
-            self.send(*shard_id, Kind::Release(unfinished.release_for(*slots)), deadline)
+            send(&self.router, *shard_id, Kind::Release(unfinished.release_for(*slots)), deadline)
         });
         let answers = join_all(releases).await;
         unfinished.receipts.clear();
@@ -124,7 +124,7 @@ impl Completion {
             match answer {
                 Ok(reply::Kind::Released(released)) => unfinished.clock_ms = unfinished.clock_ms.max(released.clock_ms),
                 other => {
-                    log_failure(shard_id, "releasing a lock", &other.err().unwrap_or_else(mismatched));
+                    log_failure(shard_id, "releasing a lock", &other.map_or_else(|failure| failure, unexpected));
                     unfinished.receipts.push(LockReceipt { slots: Some(slots), buckets, ..LockReceipt::default() });
                 }
             }
@@ -134,8 +134,9 @@ impl Completion {
 
     async fn resolve(&self, home_id: u32, unfinished: &mut Unfinished, deadline: Instant) -> Result<(), Failure> {
         let question = Resolve { transaction_id: unfinished.transaction_id, home_slot: unfinished.home_slot };
-        let reply::Kind::Resolution(resolution) = self.send(home_id, Kind::Resolve(question), deadline).await? else {
-            return Err(mismatched());
+        let resolution = match send(&self.router, home_id, Kind::Resolve(question), deadline).await? {
+            reply::Kind::Resolution(resolution) => resolution,
+            other => return Err(unexpected(other)),
         };
         unfinished.clock_ms = unfinished.clock_ms.max(resolution.clock_ms);
         unfinished.decision = match resolution.commit {
@@ -145,13 +146,15 @@ impl Completion {
         };
         Ok(())
     }
-
-    async fn send(&self, shard_id: u32, kind: Kind, deadline: Instant) -> Result<reply::Kind, Failure> {
-        let routed = self.router.command(shard_id, Command::own(kind), deadline, true).await?;
-        routed.value.reply.kind.ok_or_else(mismatched)
-    }
 }
 
-fn mismatched() -> Failure {
-    Failure::new(Reason::Internal, "the shard answered with something else")
+/// Sends one of the cluster's own commands to a shard's leader, and returns the reply.
+pub(crate) async fn send(
+    router: &Router,
+    shard_id: u32,
+    kind: Kind,
+    deadline: Instant,
+) -> Result<reply::Kind, Failure> {
+    let routed = router.command(shard_id, Command::own(kind), deadline, true).await?;
+    routed.value.reply.kind.ok_or_else(|| unexpected("nothing"))
 }

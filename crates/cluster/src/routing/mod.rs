@@ -333,6 +333,6 @@ pub(crate) fn may_read(shard: &Shard, consistency: ReadConsistency) -> bool {
 }
 
 /// Creates the failure that reports a shard's unexpected answer.
-pub(crate) fn unexpected(answer: impl std::fmt::Debug) -> Failure {
+pub fn unexpected(answer: impl std::fmt::Debug) -> Failure {
     Failure::internal(format!("a shard answered with {answer:?}"))
 }
