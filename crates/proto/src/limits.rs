@@ -22,6 +22,8 @@ pub struct Limits {
     pub transaction_shards: usize,
     /// Maximum size of what one request reads from other shards than that of its first key, in bytes.
     pub transaction_read_bytes: usize,
+    /// Maximum number of times that a request runs with locks in other shards.
+    pub transaction_runs: usize,
     /// Maximum length of a library's source, in bytes.
     pub library_bytes: usize,
     /// Maximum CPU time of one call, in milliseconds.
@@ -51,6 +53,7 @@ impl Limits {
         operations: 4096,
         transaction_shards: 64,
         transaction_read_bytes: 32 * 1024 * 1024,
+        transaction_runs: 1000,
         library_bytes: 256 * 1024,
         call_cpu_ms: 100,
         call_memory_bytes: 64 * 1024 * 1024,

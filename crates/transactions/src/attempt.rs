@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cirrus_cluster::{Router, unexpected};
 use cirrus_engine::transactions::{RemoteData, Replay};
-use cirrus_engine::{Space, describe};
+use cirrus_engine::{Cost, Space, describe};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Age, Lock, LockReceipt, Locked, reply};
 use cirrus_proto::limits::Limits;
@@ -16,10 +16,10 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::completion::{Decision, Unfinished, send};
-use crate::progress::Progress;
+use crate::progress::{Progress, call_of};
 
-/// Maximum number of runs. A procedure needs one for each key that it only finds in another shard's value.
-const RUNS_MAX: usize = 100;
+/// The discarded runs of a call may together take this many times its limit on processor time, since others wait for its locks meanwhile.
+const CPU_LIMITS_MAX: u64 = 20;
 /// A command may need a few records of other shards to note that its procedure has failed.
 const RUNS_AFTER_REFUSAL: usize = 10;
 /// A transaction that has waited this long for one round gives up its locks, so that a failed shard does not keep other shards' users
@@ -76,16 +76,13 @@ impl<'a> Attempt<'a> {
 
     /// Begins with these locks, by shard.
     pub(crate) async fn run(&mut self, mut locks: BTreeMap<u32, Lock>, progress: &mut Progress) -> Ending {
+        let (mut cpu, mut refused_at) = (Duration::ZERO, None);
         for number in 1.. {
-            if number > RUNS_MAX {
-                let text = format!(
-                    "the request still found new keys in other shards after {RUNS_MAX} runs, which is the limit"
-                );
-                match self.refuse(text, "runs", number, RUNS_MAX) {
-                    Ok(()) if number <= RUNS_MAX + RUNS_AFTER_REFUSAL => {}
-                    Ok(()) => break,
-                    Err(ending) => return ending,
-                }
+            if let Err(ending) = self.check_runs(number, cpu) {
+                return ending;
+            }
+            if self.remote.refusal.is_some() && number > *refused_at.get_or_insert(number) + RUNS_AFTER_REFUSAL {
+                break;
             }
             if let Err(ending) = self.lock(locks, progress).await {
                 return ending;
@@ -112,6 +109,7 @@ impl<'a> Attempt<'a> {
                     return Ending::Answered(result);
                 }
             };
+            cpu += needs.cpu;
             progress.step("run", || format!("run {number} with locks is discarded, since it needs more"));
             if !self.receipts.is_empty() {
                 Arc::make_mut(&mut self.remote).replay.now_ms.get_or_insert(needs.now_ms);
@@ -126,12 +124,34 @@ impl<'a> Attempt<'a> {
         ))))
     }
 
+    /// Checks whether the run with this number may begin, after the earlier ones have taken this much processor time.
+    fn check_runs(&mut self, number: usize, cpu: Duration) -> Result<(), Ending> {
+        const ADVICE: &str = "a loop needs fewer if it reads all keys before it uses a value";
+        let limit = self.limits.transaction_runs;
+        if number > limit {
+            let text =
+                format!("the request still found new keys in other shards after the limit of {limit} runs ({ADVICE})");
+            return self.refuse(text, "limits.transaction_runs", number, limit);
+        }
+        let (actual, limit) =
+            (cpu.as_millis() as usize, self.limits.call_cpu_ms.saturating_mul(CPU_LIMITS_MAX) as usize);
+        if actual > limit && describe(self.handover.command()).properties().cost != Cost::Sql {
+            let text = format!(
+                "{} runs took {actual} ms and still found new keys in other shards, above the limit of {limit} ms ({ADVICE})",
+                number - 1
+            );
+            return self.refuse(text, "limits.call_cpu_ms", actual, limit);
+        }
+        Ok(())
+    }
+
     /// Ends a client's request that has exceeded a limit. The cluster's own commands, such as a schedule's, would only be sent again. They
-    /// go on instead, and their procedure fails.
+    /// go on instead, and their procedure fails. So does a call that wants its trace even if it fails.
     fn refuse(&mut self, text: String, field: &str, actual: usize, limit: usize) -> Result<(), Ending> {
         let failure = Failure::new(Reason::TransactionTooLarge, format!("{text}; nothing was changed"));
         let failure = failure.with("field", field).with("actual", actual).with("limit", limit);
-        if self.handover.command().caller.is_some() {
+        let command = self.handover.command();
+        if command.caller.is_some() && !call_of(command).is_some_and(|call| call.failure_in_response || call.dry_run) {
             return Err(Ending::Answered(Box::new(Err(failure))));
         }
         Arc::make_mut(&mut self.remote).refusal.get_or_insert(failure);

@@ -3,7 +3,7 @@
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, reply};
-use cirrus_proto::v1::CallStep;
+use cirrus_proto::v1::{CallRequest, CallStep};
 use cirrus_replication::{CommandResult, Executed};
 use tokio::time::Instant;
 
@@ -23,6 +23,15 @@ pub(crate) fn describe_metrics() {
     describe_gauge!("cirrus_oldest_lock_seconds", "The age of a shard's oldest lock");
 }
 
+/// Returns the client's call, if the command is one.
+pub(crate) fn call_of(command: &Command) -> Option<&CallRequest> {
+    match &command.kind {
+        Some(Kind::Call(request)) => Some(request),
+        Some(Kind::ReadCall(read)) => read.request.as_ref(),
+        _ => None,
+    }
+}
+
 /// One request's way through its attempts.
 pub(crate) struct Progress {
     began: Instant,
@@ -34,12 +43,8 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn begin(command: &Command) -> Progress {
-        let call = match &command.kind {
-            Some(Kind::Call(request)) => Some(request),
-            Some(Kind::ReadCall(read)) => read.request.as_ref(),
-            _ => None,
-        };
-        let (began, is_traced) = (Instant::now(), call.is_some_and(|request| request.trace || request.dry_run));
+        let (began, is_traced) =
+            (Instant::now(), call_of(command).is_some_and(|request| request.trace || request.dry_run));
         Progress { began, step_began: began, steps: is_traced.then(Vec::new) }
     }
 

@@ -46,6 +46,11 @@ function follow(key)
     return key
 end
 
+function follow_and_spin(_, key)
+    follow(key)
+    while true do end
+end
+
 function survey(key, user)
     local notes = {user = user, dbname = 'notes'}
     local one = sql.query(notes, 'SELECT length(body) AS n FROM notes WHERE id = 700')[1].n
@@ -178,7 +183,8 @@ async fn a_call_reads_and_changes_a_large_database_of_another_shard() -> TestRes
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_that_is_too_large_names_the_limit_and_changes_nothing() -> TestResult {
-    let (cluster, client, [ada, bob, _]) = &start(one_node(), LIBRARY).await?;
+    let config = "[limits]\ntransaction_runs = 20".to_owned();
+    let (cluster, client, [ada, bob, _]) = &start(ClusterOptions { config, ..one_node() }, LIBRARY).await?;
     for number in 1..=40 {
         client.put(format!("{{{bob}}}{number}"), vec![b'x'; 1_000_000]).await?;
     }
@@ -190,16 +196,33 @@ async fn a_request_that_is_too_large_names_the_limit_and_changes_nothing() -> Te
     assert_eq!(client.get(ada).await?, None);
 
     // Each link of a chain needs a further round.
-    for number in 0..400 {
+    for number in 0..100 {
         client.put(format!("link{number}"), format!("link{}", number + 1)).await?;
     }
-    assert_eq!(outcome(client, request("follow", &[&"link390".to_owned()], &[])).await, "link400");
-    let refused = client.raw().send(request("follow", &[&"link0".to_owned()], &[])).await.unwrap_err();
+    assert_eq!(outcome(client, request("follow", &[&"link90".to_owned()], &[])).await, "link100");
+    let long = request("follow", &[&"link0".to_owned()], &[]);
+    let refused = client.raw().send(long.clone()).await.unwrap_err();
     assert!(
-        refused.reason() == Some(Reason::TransactionTooLarge) && refused.to_string().contains("limit"),
+        refused.reason() == Some(Reason::TransactionTooLarge) && refused.to_string().contains("limit of 20 runs"),
         "{refused}"
     );
+    let traced = client.raw().send(CallRequest { trace: true, failure_in_response: true, ..long }).await?;
+    assert_eq!(traced.failure.unwrap().reason, "TRANSACTION_TOO_LARGE");
+    assert!(traced.steps.iter().filter(|step| step.operation == "lock").count() >= 20);
     Ok(check_settled(cluster, client).await?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_discarded_runs_of_a_call_have_a_common_limit_on_time() -> TestResult {
+    let config = "[limits]\ncall_cpu_ms = 50\ndeadline_max_ms = 120000".to_owned();
+    let (_cluster, client, [_, bob, _]) = &start(ClusterOptions { config, ..one_node() }, LIBRARY).await?;
+    for number in 0..100 {
+        client.put(format!("link{number}"), format!("link{}", number + 1)).await?;
+    }
+    let patient = client.with_timeout(Duration::from_secs(120));
+    let refused = patient.raw().send(request("follow_and_spin", &[bob], &["link0"])).await.unwrap_err();
+    assert!(refused.to_string().contains("above the limit of 1000 ms"), "{refused}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,6 +1,7 @@
 //! What a run has missed in other shards.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_proto::ShardMap;
@@ -24,6 +25,8 @@ pub struct Needs {
     bytes: usize,
     /// The time that the run saw, in Unix milliseconds.
     pub now_ms: u64,
+    /// The processor time that the run took, if it had locks.
+    pub cpu: Duration,
 }
 
 impl Needs {
@@ -49,6 +52,11 @@ impl Needs {
         if !self.keys.contains(&entry) && self.has_room(key.len()) {
             self.keys.insert(entry);
         }
+    }
+
+    /// Returns the keys that were missed.
+    pub(super) fn keys(&self) -> impl ExactSizeIterator<Item = &(Table, Bytes)> {
+        self.keys.iter()
     }
 
     pub(super) fn add_range(&mut self, read: RemoteRead) {

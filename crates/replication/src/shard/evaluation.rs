@@ -389,6 +389,7 @@ impl Batcher {
             Some(isolation) => Transaction::isolated(isolation, head, &limits),
             None => Transaction::new(&view, head, &limits),
         };
+        let cpu_before = envelope.run.as_ref().map(|_| cirrus_machine::threads::cpu_time());
         let evaluated = evaluator.evaluate(command, &mut transaction, thread);
         if memory.needs_disk() || leading.has_old_keys(&self.state) {
             return Err(Stopped::NeedsOwnThread);
@@ -397,7 +398,8 @@ impl Batcher {
         if let Some(boundary) = boundary.filter(|_| transaction.is_discarded() && !was_killed)
             && let Some(interruption) = isolation.as_ref().and_then(Isolation::take_interruption)
         {
-            return Ok(Err(Obstacle::of_run(interruption, boundary)?));
+            let cpu = cpu_before.map(|before| cirrus_machine::threads::cpu_time().saturating_sub(before));
+            return Ok(Err(Obstacle::of_run(interruption, boundary, cpu.unwrap_or_default())?));
         }
         batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
         let evaluated = evaluated?;

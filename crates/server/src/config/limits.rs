@@ -20,6 +20,8 @@ pub struct LimitsSection {
     pub transaction_shards: usize,
     /// Maximum size of what one request reads from other shards than that of its first key, in bytes.
     pub transaction_read_bytes: usize,
+    /// Maximum number of times that a request runs with locks in other shards.
+    pub transaction_runs: usize,
     /// Maximum length of a library's source, in bytes.
     pub library_bytes: usize,
     /// Maximum CPU time of one procedure call, in milliseconds.
@@ -82,6 +84,7 @@ impl LimitsSection {
             operations: self.operations,
             transaction_shards: self.transaction_shards,
             transaction_read_bytes: self.transaction_read_bytes,
+            transaction_runs: self.transaction_runs,
             library_bytes: self.library_bytes,
             call_cpu_ms: self.call_cpu_ms,
             call_memory_bytes: self.call_memory_bytes,
@@ -105,6 +108,7 @@ impl Default for LimitsSection {
             operations: limits.operations,
             transaction_shards: limits.transaction_shards,
             transaction_read_bytes: limits.transaction_read_bytes,
+            transaction_runs: limits.transaction_runs,
             library_bytes: limits.library_bytes,
             call_cpu_ms: limits.call_cpu_ms,
             call_memory_bytes: limits.call_memory_bytes,

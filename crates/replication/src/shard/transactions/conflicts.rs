@@ -37,10 +37,17 @@ pub(crate) enum Obstacle {
 
 impl Obstacle {
     /// Fails with CROSS_SHARD if the run needs other shards, and the cluster does not allow that yet.
-    pub(crate) fn of_run(interruption: Interruption, boundary: Boundary) -> Result<Box<Obstacle>, Failure> {
+    pub(crate) fn of_run(
+        interruption: Interruption,
+        boundary: Boundary,
+        cpu: Duration,
+    ) -> Result<Box<Obstacle>, Failure> {
         Ok(Box::new(match interruption {
             Interruption::Blocked(blocked) => Obstacle::Locks(blocked, false),
-            Interruption::Incomplete(needs) if boundary.is_open => Obstacle::OtherShards(needs, boundary.slots.first),
+            Interruption::Incomplete(mut needs) if boundary.is_open => {
+                needs.cpu = cpu;
+                Obstacle::OtherShards(needs, boundary.slots.first)
+            }
             Interruption::Incomplete(_) => return Err(Failure::cross_shard()),
         }))
     }
