@@ -40,28 +40,21 @@ local function scanned()
     return function(key) return values[key] end
 end
 
-local function state_in_database(account)
-    return sql.query(database_of(account), "SELECT state FROM account")[1].state
-end
-
 --- Returns the states of all accounts. It finds those in keys by a scan, or one by one.
 ---@procedure states
 ---@read_only
 ---@reach cluster
 function states(_key, accounts, scans)
     local get = scans and scanned() or kv.get
-    local found, failure = {}, nil
+    local found = {}
     for account = 0, accounts - 1 do
+        -- A loop that goes on after a missing value finds all other shards' users in one run.
         if account % 2 == 0 then
             found[account + 1] = tonumber(get(key_of(account)) or -1)
         else
-            -- A database in another shard is missing until it is locked. If the loop ended there, each one would take a run of its own.
-            local is_read, state = pcall(state_in_database, account)
-            found[account + 1], failure = state, failure or not is_read and state
+            local row = sql.query(database_of(account), "SELECT state FROM account")[1]
+            found[account + 1] = row and row.state or -1
         end
-    end
-    if failure then
-        error(failure, 0)
     end
     return found
 end

@@ -51,6 +51,22 @@ function follow_and_spin(_, key)
     while true do end
 end
 
+function charge(...)
+    local total = 0
+    for _, user in {...} do
+        kv.put('{' .. user .. '}:balance', kv.get('{' .. user .. '}:balance') - 1)
+        total += sql.query({user = user, dbname = 'bank'}, 'SELECT sum(amount) AS n FROM bookings')[1].n
+    end
+    return total
+end
+
+function book_for_unnamed(_, count)
+    for number = 1, tonumber(count) do
+        sql.exec({user = 'u' .. number, dbname = 'bank'}, 'INSERT INTO bookings VALUES (1)')
+    end
+    return 'ok'
+end
+
 function survey(key, user)
     local notes = {user = user, dbname = 'notes'}
     local one = sql.query(notes, 'SELECT length(body) AS n FROM notes WHERE id = 700')[1].n
@@ -222,6 +238,23 @@ async fn the_discarded_runs_of_a_call_have_a_common_limit_on_time() -> TestResul
     let patient = client.with_timeout(Duration::from_secs(120));
     let refused = patient.raw().send(request("follow_and_spin", &[bob], &["link0"])).await.unwrap_err();
     assert!(refused.to_string().contains("above the limit of 1000 ms"), "{refused}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_plain_loop_over_many_users_needs_few_runs() -> TestResult {
+    let config = "[limits]\ntransaction_runs = 20\ncall_cpu_ms = 10000".to_owned();
+    let (_cluster, client, _) = &start(ClusterOptions { config, ..one_node() }, LIBRARY).await?;
+    let users: Vec<String> = (1..=100).map(|number| format!("u{number}")).collect();
+    for user in &users {
+        let operations =
+            vec![increment(&format!("{{{user}}}:balance"), 10), sql(user, "CREATE TABLE bookings (amount INT)")];
+        client.raw().send(BatchRequest { operations, request_id: None }).await?;
+    }
+    let patient = &client.with_timeout(Duration::from_secs(60));
+    assert_eq!(outcome(patient, request("book_for_unnamed", &[&users[0]], &["100"])).await, "ok");
+    assert_eq!(outcome(patient, request("charge", &Vec::from_iter(&users), &[])).await, "100");
+    assert_eq!(client.get("{u77}:balance").await?, Some("9".into()));
     Ok(())
 }
 

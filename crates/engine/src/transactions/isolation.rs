@@ -13,7 +13,7 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::SlotRange;
 
 use super::footprint::{is_within, lock_name, only_user};
-use super::{Footprint, Needs, RemoteData, lock_name_of_user, locks};
+use super::{Footprint, Needs, RemoteData, lock_name_of_user, locks, read_ahead};
 use crate::state::isolated::{IsolatedView, Reach, Replay};
 use crate::state::per_table::is_empty_range;
 use crate::tables::{DatabaseId, database_keys};
@@ -111,6 +111,7 @@ impl<'v> Isolation<'v> {
         if !self.notes.borrow().blocked.holders.is_empty() {
             return Some(Interruption::Blocked(self.notes.take().blocked));
         }
+        self.read_ahead();
         let databases = self.scope.databases().map(|named| {
             let id = DatabaseId::new(named.dbfile, named.user.clone(), &named.dbname);
             (Table::Sql, database_keys::entry_key(&id).into(), lock_name_of_user(&named.user))
@@ -124,6 +125,15 @@ impl<'v> Isolation<'v> {
         let mut needs = self.notes.take().needs;
         needs.now_ms = self.now_ms;
         Some(Interruption::Incomplete(needs))
+    }
+
+    /// Adds what a loop over the request's users is likely to need next.
+    fn read_ahead(&self) {
+        let users = self.scope.keys().map(|key| routing_key(key)).filter(|user| self.is_remote_user(user));
+        let guesses = self.remote.map(|remote| read_ahead::guess(&self.notes.borrow().needs, users, remote));
+        for (table, key, user) in guesses.into_iter().flatten() {
+            self.miss(user, Some((table, &key)));
+        }
     }
 
     /// Takes the effects that belong to other shards out of a list.

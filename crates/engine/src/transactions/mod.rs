@@ -20,6 +20,7 @@ mod isolation;
 pub mod locks;
 mod needs;
 pub mod participant;
+mod read_ahead;
 mod remote_data;
 
 pub use self::footprint::{Footprint, lock_name_of_user};

@@ -1,4 +1,4 @@
-//! `sql.*`: access to the SQLite databases in the call's shard, in the same transaction as its keys.
+//! `sql.*`: access to SQLite databases, in the same transaction as its keys.
 //!
 //! | call | result |
 //! | --- | --- |
@@ -17,6 +17,7 @@ mod request;
 mod rows;
 
 use bytes::Bytes;
+use cirrus_proto::v1::SqlResult;
 use cirrus_proto::{Failure, Reason};
 use mlua::{Lua, Value};
 
@@ -93,6 +94,8 @@ fn run(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], read_only: b
         }
         // Catching this error does not keep the call alive, since every later interrupt raises it again.
         Err(failure) if failure.reason == Reason::SqlKilled => return Err(out_of_time()),
+        // The database may only seem to lack its tables. A run that goes on finds the other databases that it needs, too.
+        Err(_) if access.transaction.is_discarded() => vec![SqlResult::default(); statements.len()],
         Err(failure) => return Err(failure.into()),
     };
     one(rows::Tables::new(lua, sql.context).answer(results, is_list, read_only)?)
