@@ -44,6 +44,7 @@ pub mod restoring;
 pub mod schedules;
 pub mod sessions;
 pub mod split;
+pub mod stash;
 mod state;
 mod sweep;
 pub mod tables;

@@ -25,7 +25,7 @@ pub trait KeyScope {
         true
     }
 
-    /// Fails if the call may not use the stash, which all users of the shard share.
+    /// Fails if the call may not use the stash, which all users share.
     fn check_stash(&self) -> Result<(), Failure> {
         Ok(())
     }

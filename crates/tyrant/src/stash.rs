@@ -1,13 +1,15 @@
-//! The stash: a map in the memory of the shard's leader, which all calls on the shard share. It is lost when the process ends. A node that
-//! becomes leader again still has its old stash.
+//! The stash: a map that all calls share. If the cluster has several shards, it is stored ([`cirrus_engine::stash`]). Otherwise it is in
+//! the memory of the shard's leader, and is lost when the process ends. A node that becomes leader again still has its old stash.
 //!
 //! The number and total size of the entries are limited. If a call fails, its changes are undone. To make this possible, the earlier value
 //! of each changed key is kept until the call ends.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
+use cirrus_engine::stash::{self as stored, ENTRY_BYTES};
+use cirrus_engine::{Transaction, Visit};
 use cirrus_procedures::extension::{Access, Answer, Operation, expect_text, one, string};
 use cirrus_proto::{Failure, Reason};
 use mlua::{Lua, Value};
@@ -31,9 +33,6 @@ const ENTRIES_MAX: usize = 65_536;
 /// Maximum size of a stash in bytes, which includes keys, values, and [`ENTRY_BYTES`] for each entry. The same limit applies to the values
 /// kept to undo a call's changes.
 const BYTES_MAX: usize = 16 * 1024 * 1024;
-
-/// Number of bytes that each entry adds to the size of a stash, in addition to its key and value.
-const ENTRY_BYTES: usize = 64;
 
 /// The map, and the old values with which the running call's changes can be undone.
 #[derive(Default)]
@@ -112,13 +111,60 @@ impl Stash {
     }
 }
 
-/// Returns the stash. Read-only calls cannot use it, since they may run on any replica, where the stash has other contents or none.
-fn stash<'a>(access: &'a mut Access<'_, '_>) -> Result<&'a mut Stash, Failure> {
+/// Where a call finds the stash.
+enum Backend<'a, 'v> {
+    Memory(&'a mut Stash),
+    Stored(&'a mut Transaction<'v>),
+}
+
+impl Backend<'_, '_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure> {
+        match self {
+            Backend::Memory(stash) => Ok(stash.entries.get(key).map(|value| Bytes::copy_from_slice(value))),
+            Backend::Stored(transaction) => stored::get(transaction, key),
+        }
+    }
+
+    fn put(&mut self, key: Bytes, value: Bytes, append: bool) -> Result<(), Failure> {
+        match self {
+            Backend::Memory(stash) => stash.put(key, &value, append),
+            Backend::Stored(transaction) => {
+                let old = if append { stored::get(transaction, &key)? } else { None };
+                stored::set(transaction, &key, Some([old.unwrap_or_default(), value].concat().into())).map(drop)
+            }
+        }
+    }
+
+    fn remove(&mut self, key: &Bytes) -> Result<bool, Failure> {
+        match self {
+            Backend::Memory(stash) => stash.remove(key),
+            Backend::Stored(transaction) => stored::set(transaction, key, None),
+        }
+    }
+
+    fn scan(&self, after: Option<&[u8]>, visit: Visit<'_>) -> Result<(), Failure> {
+        match self {
+            Backend::Memory(stash) => {
+                let mut later =
+                    stash.entries.range::<[u8], _>((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+                let _stopped = later.try_for_each(|(key, value)| visit(key, value));
+                Ok(())
+            }
+            Backend::Stored(transaction) => stored::scan(transaction, after, visit),
+        }
+    }
+}
+
+/// Returns the stash. Read-only calls cannot use it, since they may run on any replica, whose memory has another stash or none.
+fn stash<'a, 'v>(access: &'a mut Access<'_, 'v>) -> Result<Backend<'a, 'v>, Failure> {
     if access.transaction.is_read_only() {
         return Err(Failure::new(Reason::ReadOnly, "a read-only procedure cannot use the stash"));
     }
     access.scope.check_stash()?;
-    Ok(&mut access.state::<State>()?.stash)
+    if access.transaction.has_other_shards() {
+        return Ok(Backend::Stored(access.transaction));
+    }
+    Ok(Backend::Memory(&mut access.state::<State>()?.stash))
 }
 
 fn cost(key: &[u8], value: &[u8]) -> usize {
@@ -144,7 +190,7 @@ fn store(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], append: bo
     let key = expect_text(lua, "key", &arguments[0])?;
     let value = expect_text(lua, "value", &arguments[1])?;
     access.state::<State>()?.pages.write(Space::Stash, &key);
-    stash(access)?.put(key, &value, append)?;
+    stash(access)?.put(key, value, append)?;
     one(Value::Boolean(true))
 }
 
@@ -152,7 +198,7 @@ fn store(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], append: bo
 /// true.)
 fn put_keep(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = expect_text(lua, "key", &arguments[0])?;
-    if stash(access)?.entries.contains_key(&key) {
+    if stash(access)?.get(&key)?.is_some() {
         expect_text(lua, "value", &arguments[1])?;
         return one(Value::Boolean(false));
     }
@@ -169,15 +215,19 @@ fn out(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
 /// `_stashget(k)`: returns the value, or nil.
 fn get(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = expect_text(lua, "key", &arguments[0])?;
-    match stash(access)?.entries.get(&key) {
-        Some(value) => one(string(lua, value)?),
+    match stash(access)?.get(&key)? {
+        Some(value) => one(string(lua, &value)?),
         None => one(None),
     }
 }
 
 /// `_stashvanish()`: removes all keys. Returns true. (Tokyo Tyrant returns nothing.)
 fn vanish(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
-    let keys: Vec<Bytes> = stash(access)?.entries.keys().cloned().collect();
+    let mut keys = Vec::new();
+    stash(access)?.scan(None, &mut |key, _| {
+        keys.push(Bytes::copy_from_slice(key));
+        ControlFlow::Continue(())
+    })?;
     for key in keys {
         access.state::<State>()?.pages.write(Space::Stash, &key);
         stash(access)?.remove(&key)?;
@@ -188,19 +238,21 @@ fn vanish(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answ
 /// `stash_page([after, pairs, before])`: like `page`, but for the stash.
 fn page(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let wanted = PageRequest::new(lua, arguments)?;
-    let start = wanted.after.clone().map_or(Bound::Unbounded, Bound::Excluded);
-    let pairs = lua.create_table()?;
-    let mut bytes = 0;
-    let mut last = Bytes::new();
-    for (key, value) in stash(access)?.entries.range((start, Bound::Unbounded)).take(wanted.pairs) {
-        last = key.clone();
-        pairs.raw_push(lua.create_string(key)?)?;
-        pairs.raw_push(lua.create_string(value)?)?;
+    let (mut found, mut bytes) = (Vec::new(), 0);
+    stash(access)?.scan(wanted.after.as_deref(), &mut |key, value| {
+        found.push([key, value].map(Bytes::copy_from_slice));
         bytes += key.len() + value.len();
-        if bytes >= PAGE_BYTES {
-            break;
+        if found.len() < wanted.pairs && bytes < PAGE_BYTES {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         }
+    })?;
+    let pairs = lua.create_table()?;
+    for text in found.iter().flatten() {
+        pairs.raw_push(lua.create_string(text)?)?;
     }
+    let last = found.pop().map(|[key, _]| key).unwrap_or_default();
     let number = access.state::<State>()?.pages.enter(wanted.before, Space::Stash, wanted.after, last);
     Ok((Value::Table(pairs), Value::Number(number as f64)))
 }

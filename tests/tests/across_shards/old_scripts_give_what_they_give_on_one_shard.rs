@@ -67,6 +67,23 @@ end
 function getlist(key, others) return table.concat(_misc("getlist", _split(others, " ")), " ") end
 function vanish() return _vanish() and _rnum() end"#;
 
+/// The stash, as in `senatus.lua` and `usherette.lua`. More than a page of words goes into it.
+const STASH: &str = r#"
+function put(key, value) return _stashputcat(key, value) and _stashget(key) end
+function keep(key, value) return tostring(_stashputkeep(key, value)) end
+function out(key) return tostring(_stashout(key)) end
+function make(key, count)
+    for number = 1, tonumber(count) do _stashput(key .. number, ("x"):rep(2000)) end
+    return "ok"
+end
+function list()
+    local keys = {}
+    _stashforeach(function(key) table.insert(keys, key) return true end)
+    return #keys .. " " .. table.concat(keys, " ", 1, math.min(#keys, 3))
+end
+function fail(key) _stashput(key, "lost") error("on purpose") end
+function vanish() return tostring(_stashvanish()) end"#;
+
 /// Procedure, key, argument and result.
 const CALLS: &[(&str, &str, &str, &str)] = &[
     ("queue.enqueue", "jobs", "one", "ok"),
@@ -82,7 +99,22 @@ const CALLS: &[(&str, &str, &str, &str)] = &[
     ("lists.list_add", "3|ll_hello", "a~b~", "a~b~"),
     ("lists.list_add", "300|ll_hello", "c~d~", "a~b~c~d~"),
     ("lists.list_add", "3|ll_hello", "e~", "c~d~e~"),
+    ("stash.put", "a", "1", "1"),
+    ("stash.put", "b", "2", "2"),
+    ("stash.put", "a", "3", "13"),
+    ("stash.keep", "b", "4", "false"),
+    ("stash.keep", "c", "5", "true"),
+    ("stash.fail", "d", "", "PROCEDURE_FAILED"),
+    ("stash.list", "e", "", "3 a b c"),
+    ("stash.list", "_stash", "", "3 a b c"),
+    ("stash.out", "b", "", "true"),
+    ("stash.out", "b", "", "false"),
+    ("stash.make", "word", "400", "ok"),
+    ("stash.list", "f", "", "402 a c word1"),
     ("whole.rnum", "any", "", "11"),
+    ("stash.vanish", "g", "", "true"),
+    ("stash.list", "h", "", "0 "),
+    ("stash.put", "i", "stays", "stays"),
     ("whole.vanish", "any", "", "0"),
     ("whole.fill", "k", "120", "120"),
     ("whole.size", "any", "", "744"),
@@ -99,7 +131,8 @@ async fn on_eight_shards() -> TestResult {
     for shards in [1, 8] {
         let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards, ..Default::default() }).await?;
         let client = cluster.client(true).await?;
-        for (name, source) in [("queue", QUEUE), ("index", INDEX), ("lists", LISTS), ("whole", WHOLE)] {
+        for (name, source) in [("queue", QUEUE), ("index", INDEX), ("lists", LISTS), ("whole", WHOLE), ("stash", STASH)]
+        {
             client.admin().upload_library(name, source).await?;
         }
         for (procedure, key, argument, expected) in CALLS {

@@ -139,7 +139,7 @@ impl SplitReasons {
     }
 
     /// Returns a shard and its halves, if this node leads it and it may split by itself. The only shard of a cluster may not, since scripts
-    /// may rely on having one stash, and on `@reach shard` for all users.
+    /// may rely on what they have put into the stash, and on `@reach shard` for all users.
     fn candidate(&self, shard_id: u32) -> Option<(Arc<Shard>, Halves)> {
         let shard = self.replication.shard(shard_id).filter(|shard| shard.leads())?;
         let slots = self.router.shard_map().ok()?.slots_of(shard_id).filter(|slots| *slots != SlotRange::ALL)?;

@@ -126,6 +126,11 @@ impl<'v> Transaction<'v> {
         self.isolation?.remote_stored_bytes(table, key, owner)
     }
 
+    /// Whether there are other shards that the command can use.
+    pub fn has_other_shards(&self) -> bool {
+        self.isolation.is_some_and(IsolatedView::has_other_shards)
+    }
+
     fn is_remote(&self, key: &[u8]) -> bool {
         self.isolation.is_some_and(|isolation| isolation.is_remote(Table::Data, key))
     }

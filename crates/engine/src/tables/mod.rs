@@ -5,6 +5,7 @@
 
 mod database_id;
 pub mod database_keys;
+pub(crate) mod stash_keys;
 pub mod timer_keys;
 
 use std::borrow::Cow;

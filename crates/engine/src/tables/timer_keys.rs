@@ -5,6 +5,7 @@
 //! 5, user, 1, name                  StoredTimer: a timer
 //! 5, user, 2, receiver              StoredMessageQueue
 //! 5, user, 2, receiver, sequence    StoredTimer: a message
+//! 5, user, 3 and 4                  the stash (`stash_keys.rs`)
 //! 6, due time, user, 1, name        the due index, without a value: a timer
 //! 6, due time, user, 2, receiver    the same for the first message of a queue
 //! ```

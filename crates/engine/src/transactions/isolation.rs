@@ -16,7 +16,7 @@ use super::footprint::{is_within, lock_name, only_user};
 use super::{Footprint, Needs, RemoteData, lock_name_of_user, locks, read_ahead};
 use crate::state::isolated::{IsolatedView, Reach, Replay};
 use crate::state::per_table::is_empty_range;
-use crate::tables::{DatabaseId, database_keys};
+use crate::tables::{DatabaseId, database_keys, stash_keys};
 use crate::{Scope, ShardHead, View, ViewError, Visit};
 
 /// A run that has met locks on this many users notes no further ones.
@@ -227,6 +227,55 @@ impl<'v> Isolation<'v> {
         }
         Ok(if self.boundary.is_open { elsewhere } else { Vec::new() })
     }
+
+    /// Visits the pairs as far as they are known for all these slots, and notes the rest as missed. Of this shard, it only visits keys.
+    fn scan_known(
+        &self,
+        table: Table,
+        elsewhere: Vec<(SlotRange, &[u8])>,
+        (start, end): (&[u8], Option<&[u8]>),
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
+        let none = RemoteData::default();
+        let remote = self.remote.filter(|_| !elsewhere.is_empty()).unwrap_or(&none);
+        let unknown = elsewhere.into_iter().filter_map(|(slots, user)| {
+            let key =
+                remote.first_unknown(table, start, slots, user).filter(|key| end.is_none_or(|end| &key[..] < end))?;
+            Some((key, slots, user))
+        });
+        let unknown: Vec<_> = unknown.collect();
+        let known_end = unknown.iter().map(|(key, ..)| &key[..]).min().or(end);
+        let mut has_stopped = false;
+        if !is_empty_range(start, known_end) {
+            let local = |visit: Visit<'_>| {
+                if table != Table::Data {
+                    return Ok(());
+                }
+                self.local.scan(Table::Data, start, known_end, &mut |key, stored| {
+                    visit(key, if self.has_leftovers && !self.boundary.slots.has_key(key) { &[] } else { stored })
+                })
+            };
+            scan_merged(local, remote.values(table, start, known_end), &mut |key, stored| {
+                let flow = visit(key, stored);
+                has_stopped = flow == ControlFlow::Break(());
+                flow
+            })?;
+        }
+        for (key, slots, user) in unknown.iter().filter(|_| !has_stopped) {
+            self.is_discarded.set(true);
+            if !user.is_empty() {
+                self.miss(user, None);
+            }
+            self.notes.borrow_mut().needs.add_range(RemoteRead {
+                table: table.into(),
+                key: key.clone(),
+                end: Some(Bytes::copy_from_slice(end.unwrap_or_default())),
+                slots: Some(*slots),
+                user: Bytes::copy_from_slice(user),
+            });
+        }
+        Ok(())
+    }
 }
 
 impl View for Isolation<'_> {
@@ -247,10 +296,18 @@ impl View for Isolation<'_> {
         }
     }
 
-    /// Other tables than `TABLE_DATA` are only scanned in this shard.
+    /// Except for the stash, other tables than `TABLE_DATA` are only scanned in this shard.
     fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
         match table {
             Table::Data => self.scan_keys(Reach::Cluster, start, end, visit),
+            Table::Sql if start.starts_with(&stash_keys::entries_prefix()) => {
+                if self.is_remote_user(stash_keys::USER) {
+                    let elsewhere = vec![(SlotRange::of_key(stash_keys::USER), stash_keys::USER)];
+                    return self.scan_known(table, elsewhere, (start, end), visit);
+                }
+                self.check_user(stash_keys::USER)?;
+                self.local.scan(table, start, end, visit)
+            }
             _ => self.local.scan(table, start, end, visit),
         }
     }
@@ -267,6 +324,10 @@ impl IsolatedView for Isolation<'_> {
 
     fn refusal(&self) -> Option<&Failure> {
         self.remote?.refusal.as_ref()
+    }
+
+    fn has_other_shards(&self) -> bool {
+        self.boundary.is_open && self.boundary.slots != SlotRange::ALL
     }
 
     fn is_remote(&self, table: Table, key: &[u8]) -> bool {
@@ -303,41 +364,7 @@ impl IsolatedView for Isolation<'_> {
         if is_empty_range(start, end) {
             return Ok(());
         }
-        let none = RemoteData::default();
         let elsewhere = self.begin_scan(reach, only_user(start, end))?;
-        let remote = self.remote.filter(|_| !elsewhere.is_empty()).unwrap_or(&none);
-        let unknown = elsewhere.into_iter().filter_map(|(slots, user)| {
-            let key = remote.first_unknown(start, slots, user).filter(|key| end.is_none_or(|end| &key[..] < end))?;
-            Some((key, slots, user))
-        });
-        let unknown: Vec<_> = unknown.collect();
-        let known_end = unknown.iter().map(|(key, ..)| &key[..]).min().or(end);
-        let mut has_stopped = false;
-        if !is_empty_range(start, known_end) {
-            let local = |visit: Visit<'_>| {
-                self.local.scan(Table::Data, start, known_end, &mut |key, stored| {
-                    visit(key, if self.has_leftovers && !self.boundary.slots.has_key(key) { &[] } else { stored })
-                })
-            };
-            scan_merged(local, remote.values(start, known_end), &mut |key, stored| {
-                let flow = visit(key, stored);
-                has_stopped = flow == ControlFlow::Break(());
-                flow
-            })?;
-        }
-        for (key, slots, user) in unknown.iter().filter(|_| !has_stopped) {
-            self.is_discarded.set(true);
-            if !user.is_empty() {
-                self.miss(user, None);
-            }
-            self.notes.borrow_mut().needs.add_range(RemoteRead {
-                table: Table::Data.into(),
-                key: key.clone(),
-                end: Some(Bytes::copy_from_slice(end.unwrap_or_default())),
-                slots: Some(*slots),
-                user: Bytes::copy_from_slice(user),
-            });
-        }
-        Ok(())
+        self.scan_known(Table::Data, elsewhere, (start, end), visit)
     }
 }

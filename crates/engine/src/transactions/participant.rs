@@ -8,9 +8,9 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
     Effect, Lock, LockReceipt, Locked, LockedUser, Release, RemoteRead, StoredDatabase, StoredLock, Table,
 };
-use cirrus_proto::routing::routing_key;
 use prost::Message as _;
 
+use super::footprint::lock_name;
 use super::locks;
 use crate::tables::database_keys::{database_of_entry, database_of_page, page_key, page_prefix};
 use crate::tables::owner_of;
@@ -115,23 +115,21 @@ impl Reader<'_, '_> {
 
     fn range(&mut self, read: &RemoteRead) -> Result<(), Failure> {
         let (tx, until, mut reached) = (self.tx, self.bytes_left.saturating_sub(RANGE_BYTES), read.clone());
-        tx.scan_table(
-            Table::Data,
-            &read.key,
-            read.end.as_deref().filter(|end| !end.is_empty()),
-            &mut |key, stored| {
-                if self.bytes_left <= until || self.is_full() {
-                    reached.end = Some(Bytes::copy_from_slice(key));
-                    return ControlFlow::Break(());
-                }
-                self.visited += key.len() + stored.len();
-                let is_wanted = read.user.is_empty() || routing_key(key) == read.user;
-                if is_wanted && read.slots.is_some_and(|slots| slots.has_key(key)) {
-                    self.add(Table::Data, Bytes::copy_from_slice(key), Bytes::copy_from_slice(stored));
-                }
-                ControlFlow::Continue(())
-            },
-        )?;
+        let table = read.table();
+        tx.scan_table(table, &read.key, read.end.as_deref().filter(|end| !end.is_empty()), &mut |key, stored| {
+            if self.bytes_left <= until || self.is_full() {
+                reached.end = Some(Bytes::copy_from_slice(key));
+                return ControlFlow::Break(());
+            }
+            self.visited += key.len() + stored.len();
+            let is_wanted = |user: &[u8]| {
+                (read.user.is_empty() || user == read.user) && read.slots.is_some_and(|slots| slots.has_key(user))
+            };
+            if lock_name(table, key).is_some_and(|user| is_wanted(&user)) {
+                self.add(table, Bytes::copy_from_slice(key), Bytes::copy_from_slice(stored));
+            }
+            ControlFlow::Continue(())
+        })?;
         self.answer.reads.push(reached);
         Ok(())
     }

@@ -25,7 +25,7 @@ pub struct RemoteData {
     users: BTreeMap<Bytes, LockedUser>,
     /// `None`: the key is known to be missing.
     entries: PerTable<BTreeMap<Bytes, Option<Bytes>>>,
-    /// The ranges of `TABLE_DATA` in which all other keys are missing.
+    /// The ranges in which all other keys are missing.
     ranges: Vec<RemoteRead>,
     revision: u64,
     bytes: usize,
@@ -90,25 +90,26 @@ impl RemoteData {
     pub(super) fn get(&self, table: Table, key: &[u8], user: &[u8]) -> Option<Option<Bytes>> {
         self.entries[table].get(key).cloned().or_else(|| {
             let slot = SlotRange::of_key(user).first;
-            (table == Table::Data && self.range_at(key, slot, user).is_some()).then_some(None)
+            self.range_at(table, key, slot, user).map(|_| None)
         })
     }
 
     /// Finds a range that has this key, for a user or, if the name is empty, for all users in a slot.
-    fn range_at(&self, key: &[u8], slot: u32, user: &[u8]) -> Option<&RemoteRead> {
+    fn range_at(&self, table: Table, key: &[u8], slot: u32, user: &[u8]) -> Option<&RemoteRead> {
         self.ranges.iter().rev().find(|read| {
-            read.slots.is_some_and(|slots| (slots.first..=slots.last).contains(&slot))
+            read.table() == table
+                && read.slots.is_some_and(|slots| (slots.first..=slots.last).contains(&slot))
                 && (read.user.is_empty() || read.user == user)
                 && is_within(key, &read.key, read.end.as_deref().unwrap_or_default())
         })
     }
 
     /// Returns the first key from `start` on about which nothing is known in one of these slots; `None` if all keys are known.
-    pub(super) fn first_unknown(&self, start: &[u8], slots: SlotRange, user: &[u8]) -> Option<Bytes> {
+    pub(super) fn first_unknown(&self, table: Table, start: &[u8], slots: SlotRange, user: &[u8]) -> Option<Bytes> {
         let (mut first, mut slot) = (None::<&[u8]>, slots.first);
         while slot <= slots.last {
             let (mut until, mut last_slot) = (Some(start), slots.last);
-            while let Some(read) = until.and_then(|key| self.range_at(key, slot, user)) {
+            while let Some(read) = until.and_then(|key| self.range_at(table, key, slot, user)) {
                 until = read.end.as_deref().filter(|end| !end.is_empty());
                 last_slot = last_slot.min(read.slots.map_or(slot, |slots| slots.last));
             }
@@ -121,9 +122,10 @@ impl RemoteData {
     /// Returns the values with `start <= key < end`. The range must not be empty.
     pub(super) fn values<'d>(
         &'d self,
+        table: Table,
         start: &[u8],
         end: Option<&[u8]>,
     ) -> impl Iterator<Item = (&'d [u8], Option<&'d [u8]>)> {
-        range(&self.entries[Table::Data], start, end).map(|(key, value)| (&key[..], value.as_deref()))
+        range(&self.entries[table], start, end).map(|(key, value)| (&key[..], value.as_deref()))
     }
 }
