@@ -179,7 +179,8 @@ impl CallRunner {
         sql: &mut SqlCommands,
     ) -> Result<u64, Stopped> {
         let plain = timer.call()?;
-        let chosen = self.chosen_for(timer.trigger(), &plain, transaction, ThreadKind::Own)?;
+        let chosen =
+            Chosen { user: &timer.id.user, ..self.chosen_for(timer.trigger(), &plain, transaction, ThreadKind::Own)? };
         let mut request = plain.clone();
         fit_arguments(&mut request, chosen.declaration());
         Ok(self.answer(&request, &chosen, transaction, ThreadKind::Own, sql)?.1)
@@ -253,7 +254,7 @@ impl CallRunner {
             }
             Err(failure) => Err(failure.into()),
             Ok(found) => {
-                let chosen = Chosen { procedure, found };
+                let chosen = Chosen { procedure, found, user: routing_key(&request.key) };
                 check_trigger(&request.procedure, chosen.declaration(), trigger)?;
                 Ok(chosen)
             }
@@ -313,7 +314,7 @@ impl CallRunner {
             patience: (thread == ThreadKind::Shared).then_some(SHARED_TIME),
         };
         let began = Instant::now();
-        let permit = self.governor.begin(chosen.found.called(function, &request.key), began)?;
+        let permit = self.governor.begin(chosen.found.called(function, chosen.user), began)?;
         let mut databases = CallDatabases::new(sql);
         let outcome = self.runtime.call(invocation, transaction, scope, Some(&mut databases));
         let (took, cpu) = (began.elapsed(), self.runtime.cpu_of_last_call());
@@ -342,6 +343,8 @@ impl CallRunner {
 struct Chosen<'r> {
     procedure: ProcedureName<'r>,
     found: Found,
+    /// Who is to blame if it is killed. For a message that is the sender, who chooses the receivers.
+    user: &'r [u8],
 }
 
 impl Chosen<'_> {

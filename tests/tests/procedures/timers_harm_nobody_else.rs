@@ -1,0 +1,78 @@
+//! One user's timers and messages neither hold up those of others, nor escape the user's quota or the operator.
+
+use anyhow::{Context as _, Result, ensure};
+use cirrus_client::Client;
+use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::node_client::call_request;
+use cirrus_tests::outcome::TestResult;
+use cirrus_tests::wait::eventually;
+
+const LIBRARY: &str = r#"
+function arm(user, count, seconds)
+    for name = 1, tonumber(count) do timer.set(name, 0, "app.work", tonumber(seconds)) end
+    return "ok"
+end
+
+function work(user, seconds)
+    local began = os.clock()
+    while os.clock() - began < seconds do end
+    kv.put("{" .. user .. "}turn", kv.incr("turns"))
+    kv.incr("{" .. user .. "}done")
+end
+
+function mail(user, to, text)
+    send(to, "app.receive", text)
+    return "ok"
+end
+
+---@procedure receive
+---@on message
+function receive(user, text)
+    while text == "spin" do end
+    kv.put(user, text)
+end
+
+function again(user)
+    timer.cancel("other")
+    timer.set("again", now(), "app.again")
+    return "ok"
+end"#;
+
+async fn start() -> Result<(TestCluster, Client)> {
+    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, ..ClusterOptions::default() }).await?;
+    let client = cluster.client(true).await?;
+    client.admin().upload_library("app", LIBRARY).await?;
+    Ok((cluster, client))
+}
+
+async fn call(client: &Client, function: &str, user: &str, arguments: &[&str]) -> Result<()> {
+    client.raw().send(call_request(&format!("app.{function}"), user, arguments)).await?;
+    Ok(())
+}
+
+async fn number(client: &Client, key: &str) -> Result<u64> {
+    Ok(std::str::from_utf8(&client.get(key.to_owned()).await?.context("it is missing")?)?.parse()?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn killed_handlers_count_against_the_sender() -> TestResult {
+    let (cluster, client) = start().await?;
+    for receiver in 0..6 {
+        call(&client, "mail", "eve", &[&format!("victim{receiver}"), "spin"]).await?;
+    }
+    eventually("eve is suspended", async || {
+        let listed = cluster.command_line().succeeds(&["proc", "timers", "--user", "eve"]).await?;
+        ensure!(listed.contains("PROCEDURE_SUSPENDED"), "{listed}");
+        Ok(())
+    })
+    .await?;
+    call(&client, "mail", "ada", &["victim0", "hello"]).await?;
+    eventually("ada's message has been tried", async || {
+        let listed = cluster.command_line().succeeds(&["proc", "timers", "--user", "ada"]).await?;
+        ensure!(!listed.contains("waiting"), "{listed}");
+        Ok(())
+    })
+    .await?;
+    assert_eq!(client.get("victim0").await?, Some("hello".into()));
+    Ok(())
+}
