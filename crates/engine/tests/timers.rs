@@ -49,7 +49,12 @@ impl Shard {
             timers::advance(tx).unwrap();
             let (mut scan, mut due) = (DueScan::begin(tx.head()), Vec::new());
             while let Some(scan) = scan.as_mut().filter(|scan| !scan.has_ended()) {
-                due.extend(scan.next(tx, 1).unwrap().iter().map(|(id, _)| Timer::due(tx, id).unwrap().unwrap()));
+                due.extend(
+                    scan.next(tx, 1, &Default::default())
+                        .unwrap()
+                        .iter()
+                        .map(|(id, _)| Timer::due(tx, id).unwrap().unwrap()),
+                );
             }
             due
         })

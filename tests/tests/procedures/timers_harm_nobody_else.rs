@@ -76,3 +76,37 @@ async fn killed_handlers_count_against_the_sender() -> TestResult {
     assert_eq!(client.get("victim0").await?, Some("hello".into()));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_users_slow_timers_do_not_run_before_all_others() -> TestResult {
+    let (_cluster, client) = start().await?;
+    call(&client, "arm", "eve", &["300", "0.02"]).await?;
+    call(&client, "arm", "bob", &["1", "0"]).await?;
+    let before = number(&client, "turns").await.unwrap_or(0);
+    let turn = eventually("bob's timer has run", async || number(&client, "{bob}turn").await).await?;
+    assert!(turn < (before + 50).min(300), "it was number {turn}, and was set after {before}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn handlers_keep_to_their_users_quota() -> TestResult {
+    let (cluster, client) = start().await?;
+    let cirrus = cluster.command_line();
+    cirrus.succeeds(&["quota", "set", "eve", "--requests-per-second", "2"]).await?;
+    let began = std::time::Instant::now();
+    call(&client, "arm", "eve", &["100", "0"]).await?;
+    let turns = eventually("some have run", async || {
+        let turns = number(&client, "turns").await?;
+        ensure!(turns >= 4);
+        Ok(turns)
+    })
+    .await?;
+    assert!(turns <= 2 * began.elapsed().as_secs() + 6, "{turns} ran in {:?}", began.elapsed());
+    cirrus.succeeds(&["quota", "set", "eve", "--requests-per-second", "100000"]).await?;
+    eventually("all have run", async || {
+        ensure!(number(&client, "turns").await? == 100);
+        Ok(())
+    })
+    .await?;
+    Ok(())
+}

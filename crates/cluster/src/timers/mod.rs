@@ -1,6 +1,7 @@
 //! Runs the timers and messages of the shards that this node leads (`runner`, `worker`), and serves operators' requests about them.
 
 pub(crate) mod runner;
+mod time_slices;
 mod worker;
 
 use std::collections::BTreeMap;

@@ -26,6 +26,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use metrics::Unit;
 use tokio::time::Instant;
 
+use super::time_slices::{TimeSlices, averaged};
 use crate::routing::{Router, unexpected};
 use crate::tasks::log_failure;
 use crate::view::ClusterView;
@@ -43,6 +44,8 @@ const QUEUE_COMMANDS_MAX: u64 = 32;
 /// Maximum number of one user's running messages to other shards. They commit one after another, and the user's clients queue with them.
 const CROSSING_MAX: usize = 8;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// A user who is over a quota is tried again after this time at the latest, since the quota may have been raised.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long the shard is left alone after a failure.
 const BACKOFF: Duration = Duration::from_millis(200);
 
@@ -58,8 +61,9 @@ pub(super) fn describe_metrics() {
 /// The commands of one timer or queue, once all have ended.
 struct Ended {
     key: Bytes,
-    /// The sender, if these were messages to another shard.
-    crossing_from: Option<Bytes>,
+    user: Bytes,
+    /// Whether these were messages to another shard.
+    crosses: bool,
     turns: Vec<Result<TimerTurn, Failure>>,
 }
 
@@ -75,6 +79,9 @@ pub(super) struct Worker {
     crossing: BTreeMap<Bytes, usize>,
     /// How long recent handlers have taken.
     estimate: Option<Duration>,
+    slices: TimeSlices,
+    /// How long this pass has read the index.
+    reading: Duration,
 }
 
 impl Worker {
@@ -88,6 +95,8 @@ impl Worker {
             commands: 0,
             crossing: BTreeMap::new(),
             estimate: None,
+            slices: TimeSlices::default(),
+            reading: Duration::ZERO,
         }
     }
 
@@ -116,17 +125,22 @@ impl Worker {
             };
             has_worked = true;
             let (began, mut has_started) = (Instant::now(), false);
+            self.slices.begin_pass(std::mem::take(&mut self.reading), began);
             while !scan.has_ended() {
                 has_started |= self.run_round(&mut scan).await?;
             }
             // If only commands that wait are left, the time cannot advance, and trying would only fill the log.
-            if has_started || self.running.is_empty() {
+            if has_started || (self.running.is_empty() && self.slices.skipped().is_empty()) {
                 self.shard
                     .execute(Command::own(Kind::AdvanceTimers(Done {})), Instant::now() + COMMAND_TIMEOUT)
                     .await?;
             } else {
                 // Many entries may be waiting behind them, which must not keep a thread busy.
-                self.collect(Instant::now() + began.elapsed().saturating_sub(PATIENCE)).await?;
+                let pause = began.elapsed().saturating_sub(PATIENCE);
+                match self.running.is_empty() {
+                    true => tokio::time::sleep(PATIENCE + 4 * pause).await,
+                    false => self.collect(Instant::now() + pause).await?,
+                }
             }
         }
     }
@@ -142,9 +156,10 @@ impl Worker {
         }
         let estimate = self.estimate.unwrap_or(FIRST_ESTIMATE);
         let size = (ROUND_TIME.as_micros() / estimate.as_micros().max(1)).clamp(1, ROUND_COMMANDS_MAX) as usize;
-        let mut moved = scan.clone();
+        let (mut moved, skipped, began) = (scan.clone(), self.slices.skipped(), Instant::now());
         let due;
-        (due, *scan) = self.read(move |transaction| Ok((moved.next(transaction, size)?, moved))).await?;
+        (due, *scan) = self.read(move |transaction| Ok((moved.next(transaction, size, &skipped)?, moved))).await?;
+        self.reading += began.elapsed();
         let (mut count, share) = (0, ((size / due.len().max(1)) as u64).clamp(1, QUEUE_COMMANDS_MAX));
         for (id, calls) in due {
             count += self.start(id, calls.clamp(1, share) as usize)?;
@@ -158,34 +173,41 @@ impl Worker {
     /// Starts up to `count` commands for a timer or a queue, unless some are running. Returns their number.
     fn start(&mut self, id: TimerId, mut count: usize) -> Result<usize, Failure> {
         let crosses = !id.receiver.is_empty() && self.router.shard_of(&id.receiver)? != self.shard.id();
-        let (key, crossing_from) = (record_key(&id), crosses.then(|| id.user.clone()));
+        let (key, user) = (record_key(&id), id.user.clone());
         if crosses {
             count = count.min(CROSSING_MAX - self.crossing.get(&id.user).unwrap_or(&0));
         }
-        if count == 0 || !self.started.insert(key.clone()) {
+        count = if self.started.contains(&key) { 0 } else { self.slices.take(&user, count) };
+        if count == 0 {
             return Ok(0);
         }
+        self.started.insert(key.clone());
         if crosses {
             *self.crossing.entry(id.user.clone()).or_default() += count;
         }
         self.commands += count;
         let turns = futures::future::join_all((0..count).map(|_| turn(self.shard.clone(), id.clone())));
-        self.running.push(turns.map(|turns| Ended { key, crossing_from, turns }).boxed());
+        self.running.push(turns.map(move |turns| Ended { key, user, crosses, turns }).boxed());
         Ok(count)
     }
 
     /// Takes the replies until all have arrived, or until a time.
     async fn collect(&mut self, until: Instant) -> Result<(), Failure> {
         while let Ok(Some(ended)) = tokio::time::timeout_at(until, self.running.next()).await {
-            let Ended { key, crossing_from, turns } = ended;
+            let Ended { key, user, crosses, turns } = ended;
             self.started.remove(&key);
-            if let Some((sender, count)) = crossing_from.and_then(|sender| self.crossing.remove_entry(&sender)) {
+            if let Some((sender, count)) = crosses.then(|| self.crossing.remove_entry(&user)).flatten() {
                 self.crossing.extend((count > turns.len()).then(|| (sender, count - turns.len())));
             }
             self.commands -= turns.len();
             for turn in turns {
-                let took = Duration::from_micros(turn?.took_us);
-                self.estimate = Some(self.estimate.map_or(took, |estimate| (estimate * 7 + took) / 8));
+                let TimerTurn { took_us, pause_ms, .. } = turn?;
+                if pause_ms > 0 {
+                    self.slices.pause(&user, Instant::now() + Duration::from_millis(pause_ms).min(PAUSE_MAX));
+                } else {
+                    self.estimate = Some(averaged(self.estimate, Duration::from_micros(took_us)));
+                    self.slices.note_time(&user, Duration::from_micros(took_us));
+                }
             }
         }
         Ok(())

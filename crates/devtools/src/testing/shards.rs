@@ -77,7 +77,8 @@ impl<'a> Shards<'a> {
         while (1..=until_ms).contains(&self.head.next_timer_ms) {
             self.set_clock(self.head.next_timer_ms);
             let due = self.commit(|transaction| {
-                DueScan::begin(transaction.head()).map_or(Ok(Vec::new()), |mut scan| scan.next(transaction, usize::MAX))
+                DueScan::begin(transaction.head())
+                    .map_or(Ok(Vec::new()), |mut scan| scan.next(transaction, usize::MAX, &Default::default()))
             })?;
             for (id, _) in due {
                 if check_budget(budget).is_err() {

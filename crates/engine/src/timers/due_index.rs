@@ -1,7 +1,9 @@
 //! Reads the due index. It also has the entries that a split has left in the shard, which are skipped.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Done, Table};
 use cirrus_proto::v1::TimerId;
@@ -10,7 +12,7 @@ use super::record::queue_of;
 use crate::tables::timer_keys::{DUE, due_from, due_time, id_of_due};
 use crate::{ShardHead, Transaction};
 
-/// [`advance`] stops at the next time after it has skipped this many entries.
+/// [`DueScan::next`] stops after it has skipped this many entries, and [`advance`] at the next time after that.
 const SKIPPED_MAX: usize = 10_000;
 
 /// One pass through the entries that were due when it began. It remembers its position, so that it never walks over the remains of the
@@ -35,19 +37,26 @@ impl DueScan {
         self.next_key.is_none()
     }
 
-    /// Returns up to `count` further timers and queues, the earliest first. Each comes with the most calls that it can make.
+    /// Returns up to `count` further timers and queues, the earliest first. Each comes with the most calls that it can make. Passes over
+    /// those of the `skipped` users, and may then return fewer.
     ///
     /// # Errors
     /// INTERNAL if the state is unreadable.
-    pub fn next(&mut self, tx: &Transaction<'_>, count: usize) -> Result<Vec<(TimerId, u64)>, Failure> {
+    pub fn next(
+        &mut self,
+        tx: &Transaction<'_>,
+        count: usize,
+        skipped: &BTreeSet<Bytes>,
+    ) -> Result<Vec<(TimerId, u64)>, Failure> {
         let Some(start) = self.next_key.take() else { return Ok(Vec::new()) };
-        let mut ids = Vec::new();
+        let (mut ids, mut visited) = (Vec::new(), 0);
         tx.scan_table(Table::Sql, &start, Some(&self.end), &mut |key, _| {
-            if ids.len() == count {
+            if ids.len() == count || visited - ids.len() == SKIPPED_MAX {
                 self.next_key = Some(key.to_vec());
                 return ControlFlow::Break(());
             }
-            ids.extend(own_id(tx, key));
+            visited += 1;
+            ids.extend(own_id(tx, key).filter(|id| !skipped.contains(&id.user)));
             ControlFlow::Continue(())
         })?;
         let with_calls = |id| {

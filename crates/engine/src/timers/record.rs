@@ -13,6 +13,8 @@ use crate::{Transaction, effect};
 /// The pause after the first failure. It doubles with each further one.
 const BACKOFF_MIN_MS: u64 = 1000;
 const BACKOFF_MAX_MS: u64 = 60 * 60 * 1000;
+/// The longest pause after an attempt that does not count. It grows with the delay, since each attempt writes the record again.
+const POSTPONED_MAX_MS: u64 = 60 * 1000;
 /// Maximum length of a failure's message that a record keeps, in bytes.
 const MESSAGE_BYTES_MAX: usize = 256;
 
@@ -121,7 +123,11 @@ impl Timer {
         let counts = matches!(failure.advice(), Advice::FixRequest | Advice::Report);
         self.stored.attempts += u32::from(counts);
         let (outcome, state, due_at_ms) = match self.stored.attempts {
-            _ if !counts => (TimerOutcome::Postponed, TimerState::Retrying, tx.now_ms() + BACKOFF_MIN_MS),
+            _ if !counts => {
+                let overdue_ms = tx.now_ms().saturating_sub(self.stored.at_ms.max(self.stored.created_at_ms));
+                let pause_ms = (overdue_ms / 8).clamp(BACKOFF_MIN_MS, POSTPONED_MAX_MS);
+                (TimerOutcome::Postponed, TimerState::Retrying, tx.now_ms() + pause_ms)
+            }
             ATTEMPTS_MAX.. => (TimerOutcome::SetAside, TimerState::Failed, 0),
             attempts => {
                 let pause_ms = (BACKOFF_MIN_MS << (attempts - 1)).min(BACKOFF_MAX_MS);

@@ -26,9 +26,20 @@ pub(super) fn run(
     };
     let (began, before) = (Instant::now(), transaction.savepoint());
     let late_ms = transaction.now_ms() - timer.stored.due_at_ms;
+    // The user who has set the timer or sent the message pays for it, so that nobody can use up another's share.
+    let (anonymous, user, shares) = (Caller::default(), timer.id.user.clone(), evaluator.shares.clone());
+    let claim = Claim::of_caller(Some(&anonymous), &user);
+    let running = match shares.check_debt(claim).and_then(|()| shares.enter_now(claim, &evaluator.rights.policy())) {
+        Ok(running) => running,
+        Err(refusal) => {
+            let pause_ms = refusal.retry_after.unwrap_or_default().as_millis() as u64 + 1;
+            let turn = TimerTurn { outcome: TimerOutcome::Postponed.into(), late_ms, took_us: 0, pause_ms };
+            return Ok(evaluated(reply::Kind::TimerTurn(turn)));
+        }
+    };
     let attempt = match &request.failure {
         Some(failure) => Err(Stopped::Failed(failure.clone().into())),
-        None => match attempt(evaluator, &timer, transaction, before) {
+        None => match attempt(evaluator, &timer, claim, transaction, before) {
             // These are problems of the node, after which nothing can be written.
             Err(Stopped::Failed(failure)) if matches!(failure.reason, Reason::NotReady | Reason::Internal) => {
                 return Err(failure.into());
@@ -44,7 +55,12 @@ pub(super) fn run(
         }
         Err(stopped) => return Err(stopped),
     };
-    let turn = TimerTurn { outcome: outcome.into(), late_ms, took_us: began.elapsed().as_micros() as u64 };
+    if transaction.is_discarded() {
+        running.refund();
+    }
+    // A failure writes the record again, with its value.
+    shares.charge_bytes(claim, transaction.write_set_bytes(), true);
+    let turn = TimerTurn { outcome: outcome.into(), late_ms, took_us: began.elapsed().as_micros() as u64, pause_ms: 0 };
     Ok(Evaluated { procedure, ..evaluated(reply::Kind::TimerTurn(turn)) })
 }
 
@@ -52,20 +68,16 @@ pub(super) fn run(
 fn attempt(
     evaluator: &mut ShardEvaluator,
     timer: &Timer,
+    claim: Claim<'_>,
     transaction: &mut Transaction<'_>,
     before: Savepoint,
 ) -> Result<u64, Stopped> {
-    // The user who has set the timer or sent the message pays for it, so that nobody can use up another's share.
-    let anonymous = Caller::default();
-    let claim = Claim::of_caller(Some(&anonymous), &timer.id.user);
     let ShardEvaluator { shard_id, calls, sql, rights, shares, stored, .. } = evaluator;
-    shares.check_debt(claim)?;
     timer.remove(transaction)?;
     let version = shares.measure(claim, || calls.handle(timer, transaction, sql))?;
     let policy = rights.policy();
     if policy.has_byte_quotas() && !transaction.is_discarded() {
         stored.count(*shard_id, &policy, transaction, before)?;
     }
-    shares.charge_bytes(claim, transaction.write_set_bytes(), true);
     Ok(version)
 }

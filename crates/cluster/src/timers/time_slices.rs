@@ -1,0 +1,104 @@
+//! Lets users take turns. In each pass through the due index, a user's handlers get one slice of time, and the rest of them wait for the
+//! next pass. So one user's thousands of slow timers delay another's by a slice, and not by their sum.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+const SLICE_MIN: Duration = Duration::from_millis(20);
+/// How many commands a user may start before one has shown how long they take.
+const FIRST_COMMANDS: usize = 8;
+
+#[derive(Default)]
+struct User {
+    /// The commands that it has started in this pass.
+    started: usize,
+    /// How long its recent handlers have taken.
+    estimate: Option<Duration>,
+    /// Until when its quota or its share is used up.
+    paused_until: Option<Instant>,
+}
+
+/// What the users of one shard have had of the current pass.
+#[derive(Default)]
+pub(super) struct TimeSlices {
+    slice: Duration,
+    users: BTreeMap<Bytes, User>,
+    /// The users who get nothing more in this pass. Their timers thus keep their order.
+    skipped: Arc<BTreeSet<Bytes>>,
+}
+
+/// Returns a moving average in which the newest value counts an eighth.
+pub(super) fn averaged(estimate: Option<Duration>, took: Duration) -> Duration {
+    estimate.map_or(took, |estimate| (estimate * 7 + took) / 8)
+}
+
+impl TimeSlices {
+    /// Begins a pass. `reading` is how long the last one has read the index; a shorter slice would spend most of the time on that.
+    pub(super) fn begin_pass(&mut self, reading: Duration, now: Instant) {
+        self.slice = reading.max(SLICE_MIN);
+        let is_paused = |user: &User| user.paused_until.is_some_and(|until| until > now);
+        self.users.retain(|name, user| self.skipped.contains(name) || is_paused(user));
+        self.users.values_mut().for_each(|user| user.started = 0);
+        self.skipped =
+            Arc::new(self.users.iter().filter(|(_, user)| is_paused(user)).map(|(name, _)| name.clone()).collect());
+    }
+
+    /// Returns the users whose entries the rest of the pass leaves out.
+    pub(super) fn skipped(&self) -> Arc<BTreeSet<Bytes>> {
+        self.skipped.clone()
+    }
+
+    /// Takes up to `wanted` commands out of a user's slice, and returns their number.
+    pub(super) fn take(&mut self, name: &Bytes, wanted: usize) -> usize {
+        if self.skipped.contains(name) {
+            return 0;
+        }
+        let user = self.users.entry(name.clone()).or_default();
+        let fitting = |estimate: Duration| (self.slice.as_micros() / estimate.as_micros().max(1)).max(1) as usize;
+        let count = wanted.min(user.estimate.map_or(FIRST_COMMANDS, fitting).saturating_sub(user.started));
+        user.started += count;
+        if count < wanted {
+            Arc::make_mut(&mut self.skipped).insert(name.clone());
+        }
+        count
+    }
+
+    /// Notes how long one of a user's handlers has taken.
+    pub(super) fn note_time(&mut self, name: &Bytes, took: Duration) {
+        let user = self.users.entry(name.clone()).or_default();
+        user.estimate = Some(averaged(user.estimate, took));
+    }
+
+    /// Leaves a user out until a time.
+    pub(super) fn pause(&mut self, name: &Bytes, until: Instant) {
+        self.users.entry(name.clone()).or_default().paused_until = Some(until);
+        Arc::make_mut(&mut self.skipped).insert(name.clone());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_user_gets_one_slice_in_each_pass_and_none_during_a_pause() {
+        let (mut slices, now, [ada, eve]) = (TimeSlices::default(), Instant::now(), ["ada", "eve"].map(Bytes::from));
+        slices.begin_pass(Duration::ZERO, now);
+        assert_eq!([slices.take(&eve, 100), slices.take(&eve, 1), slices.take(&ada, 1)], [FIRST_COMMANDS, 0, 1]);
+        slices.note_time(&eve, Duration::from_millis(50));
+        slices.begin_pass(Duration::ZERO, now);
+        assert_eq!(slices.take(&eve, 100), 1);
+        slices.begin_pass(Duration::from_millis(200), now);
+        assert_eq!(slices.take(&eve, 100), 4);
+
+        slices.pause(&ada, now + Duration::from_secs(1));
+        slices.begin_pass(Duration::ZERO, now);
+        assert_eq!(slices.take(&ada, 1), 0);
+        slices.begin_pass(Duration::ZERO, now + Duration::from_secs(1));
+        assert_eq!(slices.take(&ada, 1), 1);
+    }
+}
