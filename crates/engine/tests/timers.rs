@@ -192,3 +192,17 @@ fn each_entry_goes_with_its_user_into_a_restore_and_a_split() {
     assert_eq!((new.take_at(2500), new.head.next_timer_ms), (vec![], 3000));
     assert_eq!(new.take_at(3000), values(["bar"]));
 }
+
+#[test]
+fn a_receiver_that_takes_nothing_leaves_room_for_the_others() {
+    let mut shard = Shard::new();
+    let large = Bytes::from(vec![0; 60_000]);
+    let mut send = |to| shard.run(|tx| timers::send(tx, &"ada".into(), call(to, large.clone())));
+    let (sent, refused) = (0..).find_map(|sent| Some((sent, send("eve").err()?))).unwrap();
+    assert_eq!((sent, refused.reason), (139, Reason::TimersFull));
+    assert!(refused.message.contains("undelivered messages to eve"), "{refused}");
+    send("bob").unwrap();
+    let last = shard.list().pop().unwrap();
+    assert_eq!(shard.change(TimerAction::Drop, &[last]), 1);
+    shard.run(|tx| timers::send(tx, &"ada".into(), call("eve", large.clone()))).unwrap();
+}

@@ -36,6 +36,11 @@ use crate::tables::timer_keys::source_key;
 pub const USER_COUNT_MAX: u64 = 100_000;
 /// Maximum total size of their names, keys, procedures and values, in bytes.
 pub const USER_BYTES_MAX: u64 = 64 << 20;
+/// Maximum number of undelivered messages from one user to another, and their size. A receiver whose handler fails, perhaps on purpose,
+/// thus takes only a part of what the sender may have.
+pub const QUEUE_COUNT_MAX: u64 = 10_000;
+/// See [`QUEUE_COUNT_MAX`].
+pub const QUEUE_BYTES_MAX: u64 = 8 << 20;
 /// Maximum size of one value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 64 << 10;
 /// Maximum length of a timer's name, in bytes.
@@ -100,8 +105,12 @@ pub fn send(tx: &mut Transaction<'_>, sender_key: &Bytes, call: HandlerCall) -> 
     let queue = read::<StoredMessageQueue>(tx, &queue_key)?;
     let (first_sequence, sequence) = queue.map_or((1, 1), |queue| (queue.first_sequence, queue.next_sequence));
     let stored = StoredTimer { due_at_ms: if queue.is_none() { now_ms } else { 0 }, ..call.stored(now_ms, now_ms) };
-    Timer { id: TimerId { sequence, ..id }, stored }.insert(tx, None)?;
-    write(tx, queue_key, Some(StoredMessageQueue { first_sequence, next_sequence: sequence + 1 }));
+    let message = Timer { id: TimerId { sequence, ..id }, stored };
+    let (count, bytes) = (sequence + 1 - first_sequence, queue.map_or(0, |queue| queue.bytes) + message.bytes());
+    let what = || format!("undelivered messages to {}", message.id.receiver.escape_ascii());
+    message.check_room(what, (count, QUEUE_COUNT_MAX), (bytes, QUEUE_BYTES_MAX))?;
+    message.insert(tx, None)?;
+    write(tx, queue_key, Some(StoredMessageQueue { first_sequence, next_sequence: sequence + 1, bytes }));
     Ok(())
 }
 

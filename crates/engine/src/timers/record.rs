@@ -80,17 +80,28 @@ impl Timer {
     pub(super) fn insert(&self, tx: &mut Transaction<'_>, replaced: Option<&Timer>) -> Result<(), Failure> {
         let before = self.usage_without(tx, replaced)?;
         let usage = StoredTimerUsage { count: before.count + 1, bytes: before.bytes + self.bytes() };
-        for (unit, actual, limit) in [("", usage.count, USER_COUNT_MAX), (" bytes of", usage.bytes, USER_BYTES_MAX)] {
-            if actual > limit {
-                let user = self.id.user.escape_ascii();
-                let text =
-                    format!("user {user} would have {actual}{unit} timers and messages, above the limit of {limit}");
-                return Err(Failure::new(Reason::TimersFull, text).with("actual", actual).with("limit", limit));
-            }
-        }
+        let what = || "timers and messages".to_owned();
+        self.check_room(what, (usage.count, USER_COUNT_MAX), (usage.bytes, USER_BYTES_MAX))?;
         tx.write(Table::Sql, record_key(&self.id), self.stored.encode_to_vec().into())?;
         write(tx, usage_key(&self.id.user), Some(usage));
         self.move_in_index(tx, replaced.map_or(0, |replaced| replaced.stored.due_at_ms), self.stored.due_at_ms);
+        Ok(())
+    }
+
+    /// Fails with TIMERS_FULL if a number or a size is above its limit.
+    pub(super) fn check_room(
+        &self,
+        what: impl Fn() -> String,
+        count: (u64, u64),
+        bytes: (u64, u64),
+    ) -> Result<(), Failure> {
+        for (unit, (actual, limit)) in [("", count), (" bytes of", bytes)] {
+            if actual > limit {
+                let user = self.id.user.escape_ascii();
+                let text = format!("user {user} would have {actual}{unit} {}, above the limit of {limit}", what());
+                return Err(Failure::new(Reason::TimersFull, text).with("actual", actual).with("limit", limit));
+            }
+        }
         Ok(())
     }
 
@@ -103,9 +114,12 @@ impl Timer {
         tx.remove(Table::Sql, record_key(&self.id))?;
         write(tx, usage_key(&self.id.user), Some(usage).filter(|usage| usage.count > 0));
         self.move_in_index(tx, self.stored.due_at_ms, 0);
-        let Some(queue) = queue_of(tx, &self.id)?.filter(|queue| queue.first_sequence == self.id.sequence) else {
+        let Some(mut queue) = queue_of(tx, &self.id)? else { return Ok(()) };
+        queue.bytes = queue.bytes.saturating_sub(self.bytes());
+        if queue.first_sequence != self.id.sequence {
+            write(tx, source_key(&self.id), Some(queue));
             return Ok(());
-        };
+        }
         // Messages that were dropped have left gaps.
         let mut later = (queue.first_sequence + 1..queue.next_sequence)
             .filter_map(|sequence| Timer::load(tx, TimerId { sequence, ..self.id.clone() }).transpose());
@@ -172,7 +186,7 @@ impl Timer {
     }
 
     /// Returns the size that counts towards its user's limit. No failure changes it.
-    fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         (self.id.name.len() + self.stored.key.len() + self.stored.procedure.len() + self.stored.value.len()) as u64
     }
 
