@@ -110,3 +110,13 @@ async fn handlers_keep_to_their_users_quota() -> TestResult {
     .await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_operator_can_drop_a_timer_that_keeps_setting_itself() -> TestResult {
+    let (cluster, client) = start().await?;
+    call(&client, "again", "eve", &[]).await?;
+    let cirrus = cluster.command_line();
+    assert_eq!(cirrus.succeeds(&["proc", "timers", "drop", "--user", "eve", "--name", "again"]).await?, "dropped 1\n");
+    assert_eq!(cirrus.json(&["proc", "timers"]).await?["timers"], serde_json::json!([]));
+    Ok(())
+}

@@ -145,7 +145,8 @@ pub fn change(tx: &mut Transaction<'_>, user: &[u8], request: &ChangeTimersReque
     let mut changed = 0;
     for listed in &request.timers {
         let Some(id) = listed.id.clone().filter(|id| id.user == user) else { continue };
-        match Timer::load(tx, id)?.filter(|timer| timer.stored.created_at_ms == listed.created_at_ms) {
+        let is_meant = |timer: &Timer| [0, timer.stored.created_at_ms].contains(&listed.created_at_ms);
+        match Timer::load(tx, id)?.filter(is_meant) {
             Some(timer) if request.action() == TimerAction::Drop => timer.remove(tx)?,
             Some(timer) if timer.stored.state() != TimerState::Waiting => timer.retry(tx)?,
             Some(_) | None => continue,

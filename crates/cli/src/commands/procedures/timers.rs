@@ -71,7 +71,12 @@ async fn change(
     let (client, mut left, mut changed) = (global.client().await?, limit.unwrap_or(usize::MAX), 0u64);
     while left > 0 {
         request.page_size = left.min(PAGE_SIZE) as u32;
-        let page = client.admin().list_timers(request.clone()).await?;
+        let mut page = client.admin().list_timers(request.clone()).await?;
+        // A timer that keeps setting itself is a new one by the time of the change. It is still meant, unless its state was.
+        if action == TimerAction::Drop && request.state() == TimerState::Unspecified {
+            let is_timer = |timer: &&mut Timer| timer.id.as_ref().is_some_and(|id| id.receiver.is_empty());
+            page.timers.iter_mut().filter(is_timer).for_each(|timer| timer.created_at_ms = 0);
+        }
         left = left.saturating_sub(page.timers.len());
         let change = ChangeTimersRequest { timers: page.timers, action: action.into() };
         changed += u64::from(client.admin().change_timers(change).await?);
