@@ -120,3 +120,15 @@ async fn an_operator_can_drop_a_timer_that_keeps_setting_itself() -> TestResult 
     assert_eq!(cirrus.json(&["proc", "timers"]).await?["timers"], serde_json::json!([]));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dry_run_shows_them_and_stores_none() -> TestResult {
+    let (cluster, _client) = start().await?;
+    let cirrus = cluster.command_line();
+    let shown = cirrus.run(&["proc", "call", "app.mail", "--key", "ada", "bob", "hello", "--dry-run"]).await?.errors;
+    assert!(shown.contains("send message") && shown.contains("app.receive"), "{shown}");
+    let answer = cirrus.json(&["proc", "call", "app.again", "--key", "ada", "--dry-run"]).await?;
+    assert_eq!(answer["timers"][0]["name"], "again");
+    assert_eq!(cirrus.json(&["proc", "timers"]).await?["timers"], serde_json::json!([]));
+    Ok(())
+}

@@ -19,18 +19,18 @@ mod list;
 mod record;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{StoredMessageQueue, StoredTimer};
+use cirrus_proto::internal::v1::{StoredMessageQueue, StoredTimer, Table};
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{ChangeTimersRequest, LuaValue, TimerAction, TimerId, TimerState};
+use cirrus_proto::v1::{self, ChangeTimersRequest, LuaValue, TimerAction, TimerId, TimerState};
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
 pub use self::due_index::{DueScan, advance};
 pub use self::list::{list, page_size};
 pub use self::record::{Timer, pause};
-use self::record::{read, write};
-use crate::Transaction;
-use crate::tables::timer_keys::source_key;
+use self::record::{decode, read, write};
+use crate::tables::timer_keys::{id_of_record, source_key};
+use crate::{Savepoint, Transaction};
 
 /// Maximum number of timers and undelivered messages of one user.
 pub const USER_COUNT_MAX: u64 = 100_000;
@@ -112,6 +112,22 @@ pub fn send(tx: &mut Transaction<'_>, sender_key: &Bytes, call: HandlerCall) -> 
     message.insert(tx, None)?;
     write(tx, queue_key, Some(StoredMessageQueue { first_sequence, next_sequence: sequence + 1, bytes }));
     Ok(())
+}
+
+/// Returns the timers and messages that were stored after a savepoint, and the ids of those that were deleted.
+///
+/// # Errors
+/// INTERNAL if a record is unreadable.
+pub fn written_after(tx: &Transaction<'_>, savepoint: Savepoint) -> Result<(Vec<v1::Timer>, Vec<TimerId>), Failure> {
+    let (mut stored, mut deleted) = (Vec::new(), Vec::new());
+    for (key, record) in tx.written_after(savepoint, Table::Sql) {
+        match (id_of_record(key), record) {
+            (Some(id), Some(record)) => stored.push(Timer { id, stored: decode(record.clone())? }.listed()),
+            (Some(id), None) => deleted.push(id),
+            (None, _) => {}
+        }
+    }
+    Ok((stored, deleted))
 }
 
 /// Checks a request to change timers.

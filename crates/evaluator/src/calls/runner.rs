@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cirrus_engine::Transaction;
 use cirrus_engine::schedules::{Tick, call_at};
-use cirrus_engine::timers::Timer;
+use cirrus_engine::timers::{self, Timer};
 use cirrus_procedures::{
     AnyKey, Arguments, CallControl, CallOutcome, CallResult, Invocation, KeyScope, Runtime, Trace, check_trigger,
     fit_arguments,
@@ -204,8 +204,12 @@ impl CallRunner {
             Err(Stopped::Failed(failure)) if !is_refusal(failure.reason) => Err(failure),
             Err(stopped) => return Err(stopped),
         };
-        let (written, changed) = match &outcome {
-            Ok(_) => (transaction.values_written_after(before)?, changed_databases(transaction, before)),
+        let (written, changed, (timers, cancelled_timers)) = match &outcome {
+            Ok(_) => (
+                transaction.values_written_after(before)?,
+                changed_databases(transaction, before),
+                timers::written_after(transaction, before)?,
+            ),
             Err(_) => Default::default(),
         };
         transaction.rollback_to(before);
@@ -224,7 +228,13 @@ impl CallRunner {
             pages: change.pages as u64,
             bytes: change.bytes as u64,
         });
-        let dry_run = Some(DryRun { effects: effects.collect(), failure, databases: databases.collect() });
+        let dry_run = Some(DryRun {
+            effects: effects.collect(),
+            failure,
+            databases: databases.collect(),
+            timers,
+            cancelled_timers,
+        });
         Ok(CallResponse { steps: steps(trace), dry_run, ..response })
     }
 

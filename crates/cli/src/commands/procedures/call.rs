@@ -8,7 +8,7 @@ use cirrus_client::json::{from_json, to_json};
 use cirrus_client::v1::lua_value::Kind;
 use cirrus_client::v1::{
     self, CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, LuaValue, ReadConsistency,
-    SqlDatabase,
+    SqlDatabase, Timer, TimerId,
 };
 use cirrus_client::{ClientError, Failure, Reason};
 use cirrus_proto::counted;
@@ -118,7 +118,7 @@ fn explain(answer: &CallResponse) {
         output::explain(output::table_text(&steps(&answer.steps)));
     }
     match &answer.dry_run {
-        Some(DryRun { effects, databases, failure: None }) if effects.is_empty() && databases.is_empty() => {
+        Some(dry_run) if *dry_run == DryRun::default() => {
             output::explain("it would write nothing");
         }
         Some(dry_run) if dry_run.failure.is_none() => output::explain(output::table_text(&effects(dry_run))),
@@ -151,6 +151,18 @@ fn effects(dry_run: &DryRun) -> Table {
         let named = format!("{}/{dbname}{dbfile}", cell(&user));
         let changes = format!("{}, {}", counted(*pages, "page"), counted(*bytes, "byte"));
         table.add_row(["change database".to_owned(), named, changes, String::new()]);
+    }
+    let name = |id: &TimerId| format!("{}/{}", cell(&id.user), cell(&id.name));
+    for Timer { id, procedure, key, at_ms, .. } in &dry_run.timers {
+        table.add_row(match id.as_ref().filter(|id| id.receiver.is_empty()) {
+            Some(id) => {
+                ["set timer".to_owned(), name(id), format!("{procedure} at {}", output::time(*at_ms)), String::new()]
+            }
+            None => ["send message".to_owned(), cell(key), procedure.clone(), String::new()],
+        });
+    }
+    for id in &dry_run.cancelled_timers {
+        table.add_row(["cancel timer".to_owned(), name(id), String::new(), String::new()]);
     }
     table
 }
@@ -206,6 +218,14 @@ fn object(answer: &CallResponse, with_steps: bool) -> Value {
             Value::from(object)
         });
         object.insert("databases".to_owned(), databases.collect());
+        object.insert("timers".to_owned(), dry_run.timers.iter().map(super::timers::object).collect());
+        let cancelled = dry_run.cancelled_timers.iter().map(|TimerId { user, name, .. }| {
+            let mut object = Map::new();
+            insert_bytes(&mut object, "user", user);
+            insert_bytes(&mut object, "name", name);
+            Value::from(object)
+        });
+        object.insert("cancelled_timers".to_owned(), cancelled.collect());
         if let Some(failure) = &dry_run.failure {
             object.insert("error".to_owned(), failure_object(failure));
         }

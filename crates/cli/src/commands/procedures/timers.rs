@@ -112,7 +112,7 @@ fn row(timer: &Timer) -> [String; 8] {
     [cell(&id.user), name, receiver, procedure, state, due, attempts, error.unwrap_or_default()]
 }
 
-fn object(timer: &Timer) -> Value {
+pub(super) fn object(timer: &Timer) -> Value {
     let (id, mut object) = (timer.id.clone().unwrap_or_default(), Map::new());
     insert_bytes(&mut object, "user", &id.user);
     insert_bytes(&mut object, "key", &timer.key);
