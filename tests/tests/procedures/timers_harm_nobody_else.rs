@@ -132,3 +132,12 @@ async fn a_dry_run_shows_them_and_stores_none() -> TestResult {
     assert_eq!(cirrus.json(&["proc", "timers"]).await?["timers"], serde_json::json!([]));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_handler_of_messages_cannot_be_scheduled() -> TestResult {
+    let (cluster, _client) = start().await?;
+    let refused =
+        cluster.command_line().fails(&["proc", "schedule", "app.receive", "--every", "1s", "--key", "ada"]).await?;
+    assert!(refused.contains("only messages can call it"), "{refused}");
+    Ok(())
+}

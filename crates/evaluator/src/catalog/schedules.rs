@@ -11,12 +11,12 @@
 
 use bytes::Bytes;
 use cirrus_engine::{Transaction, View};
-use cirrus_procedures::{Arguments, check_arguments};
+use cirrus_procedures::{Arguments, check_arguments, check_trigger};
 use cirrus_proto::internal::v1::{Table, reply};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{
     DeleteScheduleRequest, DeleteScheduleResponse, MissedTicks, Schedule, ScheduleProcedureRequest,
-    ScheduleProcedureResponse,
+    ScheduleProcedureResponse, Trigger,
 };
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
@@ -166,6 +166,7 @@ fn check_callable(procedure: &ProcedureName<'_>, schedule: &Schedule, reads: &dy
     let Some(declaration) = header.declarations.iter().find(|declared| declared.name == procedure.function) else {
         return Ok(());
     };
+    check_trigger(&schedule.procedure, Some(declaration), Trigger::Unspecified)?;
     let first = cirrus_engine::schedules::next(schedule, None, 0).tick();
     let call = cirrus_engine::schedules::call_at(schedule, first, Some(declaration));
     let arguments = match call.values.is_empty() {
