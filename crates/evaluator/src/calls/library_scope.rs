@@ -1,5 +1,6 @@
 //! Confines a call to what its library may do.
 
+use bytes::Bytes;
 use cirrus_access::{Action, Decision, Policy, Resource};
 use cirrus_engine::transactions::Reach;
 use cirrus_procedures::KeyScope;
@@ -35,9 +36,22 @@ impl LibraryScope<'_> {
     fn require(&self, action: Action, resource: &Resource<'_>) -> Result<(), Failure> {
         match self.decide(action, resource) {
             decision if decision.allowed => Ok(()),
-            denial => {
-                self.rights.enforce(&Caller::account(&format!("library {}", self.library)), denial, action, resource)
-            }
+            denial => self.rights.enforce(&self.caller(), denial, action, resource),
+        }
+    }
+
+    /// Returns who asks, for a refusal and for the audit log: the library, on behalf of the user of the call's first key.
+    fn caller(&self) -> Caller {
+        let only_user = self.users.first().map(|user| Bytes::copy_from_slice(user)).unwrap_or_default();
+        Caller { only_user, ..Caller::account(&format!("library {}", self.library)) }
+    }
+
+    /// Fails unless the call may have this handler called with this key.
+    pub(super) fn check_handler(&self, procedure: &str, key: &[u8]) -> Result<(), Failure> {
+        let resource = Resource::Call { procedure, key, read_only: false };
+        match self.policy.decide_for_handler(self.library, &self.users, procedure, key) {
+            decision if decision.allowed => Ok(()),
+            denial => self.rights.enforce(&self.caller(), denial, Action::Call, &resource),
         }
     }
 }

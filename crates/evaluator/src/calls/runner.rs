@@ -304,8 +304,7 @@ impl CallRunner {
         });
         let confined = confined.transpose()?;
         let scope = confined.as_ref().map_or(&AnyKey as &dyn KeyScope, |confined| confined);
-        let handlers =
-            CatalogHandlers { catalog: &self.catalog, rights: &self.rights, policy: &policy, request, library };
+        let handlers = CatalogHandlers { catalog: &self.catalog, scope: confined.as_ref() };
         let invocation = Invocation {
             handlers: Some(&handlers),
             library: &runnable.source,
