@@ -209,6 +209,11 @@ impl Policy {
         self.by_roles(roles, &[], action, resource, Variables { own: None, of_call: users })
     }
 
+    /// Whether an administrator has chosen a library's roles.
+    pub fn has_granted(&self, library: &str) -> bool {
+        self.stored.libraries.contains_key(library)
+    }
+
     /// Decides whether a running procedure may have a handler called, by a timer or a message. `users` are those of the call's keys.
     ///
     /// The library's own functions need no rule for these users. Anything else would reach further than the call itself does.

@@ -20,6 +20,11 @@ pub trait KeyScope {
         Reach::Cluster
     }
 
+    /// Fails if a scan asks for other users' keys, and could not show any of them. Its result would look complete.
+    fn check_scan(&self, _start: &[u8], _end: Option<&[u8]>) -> Result<(), Failure> {
+        Ok(())
+    }
+
     /// Whether a scan shows a key.
     fn shows(&self, _key: &[u8]) -> bool {
         true

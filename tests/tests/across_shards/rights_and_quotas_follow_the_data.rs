@@ -27,6 +27,7 @@ function give_in_shard(key, other) return kv.incr(other) end
 function give_anywhere(key, other) return kv.incr(other) end
 
 function count(key) return #kv.scan('') end
+function count_of(key, user) return #kv.scan('{' .. user .. '}') end
 
 ---@procedure count_in_shard
 ---@reach shard
@@ -71,6 +72,8 @@ async fn one_users_token_changes_others_only_as_a_granted_procedure_says() -> Te
     for function in ["give", "give_in_shard", "give_anywhere"] {
         assert_eq!(outcome(hers, request(function, &[ada], &[bob])).await, DENIED, "{function} has no grant");
     }
+    assert_eq!(outcome(hers, request("count_anywhere", &[ada], &[])).await, DENIED, "1 would look like the total");
+    assert_eq!(outcome(hers, request("count_of", &[ada], &[bob])).await, DENIED, "so would 0");
     cirrus.succeeds(&["role", "set", "wide", "allow read,write", &format!("deny read,write user={eve}")]).await?;
     cirrus.succeeds(&["role", "library", "app", "wide"]).await?;
     for (function, other, expected) in [

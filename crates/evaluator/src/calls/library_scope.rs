@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use cirrus_access::{Action, Decision, Policy, Resource};
-use cirrus_engine::transactions::Reach;
+use cirrus_engine::transactions::{Footprint, Reach};
 use cirrus_procedures::KeyScope;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
@@ -71,6 +71,16 @@ impl KeyScope for LibraryScope<'_> {
 
     fn check_write(&self, key: &[u8]) -> Result<(), Failure> {
         self.require(Action::Write, &Resource::Key(key))
+    }
+
+    fn check_scan(&self, start: &[u8], end: Option<&[u8]>) -> Result<(), Failure> {
+        let sees_nothing_else = match (Footprint::of_scan(start, end).users.first(), self.reach()) {
+            (Some(user), _) if self.users.contains(&&user[..]) => false,
+            (_, Reach::Cluster) => !self.policy.has_granted(self.library),
+            (user, Reach::Users(_)) => user.is_some(),
+            (_, Reach::Shard(_)) => false,
+        };
+        if sees_nothing_else { self.require(Action::Read, &Resource::Prefix(start)) } else { Ok(()) }
     }
 
     fn shows(&self, key: &[u8]) -> bool {

@@ -138,6 +138,7 @@ impl<'a, 'v> Access<'a, 'v> {
         end: Option<&[u8]>,
         mut visit: impl FnMut(&[u8], Bytes) -> mlua::Result<bool>,
     ) -> Result<(), Raised> {
+        self.scope.check_scan(start, end)?;
         let mut goes_on = Ok(true);
         self.transaction.scan_within(self.scope.reach(), start, end, &mut |key, stored| {
             let stored = stored.filter(|_| self.scope.shows(key));
