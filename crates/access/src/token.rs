@@ -39,7 +39,8 @@ pub fn derive(parent: &Caller, request: &CreateTokenRequest, id: u64, now_ms: u6
     if parent.token_ids.len() >= ANCESTORS_MAX {
         return wider(&format!("more than {} ancestors", ANCESTORS_MAX - 1));
     }
-    if request.only_user.starts_with(b"{") {
+    // A closing brace ends a hash tag, so the databases of "bob}x" would share bob's lock.
+    if request.only_user.starts_with(b"{") || request.only_user.contains(&b'}') {
         return Err(Failure::invalid_field("only_user", "write the user without braces"));
     }
     let mut caller = parent.clone();

@@ -63,6 +63,8 @@ async fn one_users_token_changes_others_only_as_a_granted_procedure_says() -> Te
     let (cirrus, neighbour) = (cluster.command_line(), &keys_of_shard(&cluster.status().await?, 1, "next", 1)[0]);
     let app = cluster.account("app", &["allow read,write,call"]).await?;
     let hers = cluster.command_line_with(&[("CIRRUS_TOKEN", &app)])?.token(&["--only-user", ada]).await?;
+    let refused = cirrus.fails(&["token", "create", "--only-user", &format!("{bob}}}x")]).await?;
+    assert!(refused.contains("without braces"), "this user would share bob's lock: {refused}");
     let (app, hers) = (&cluster.client_with_token(&app).await?, &cluster.client_with_token(&hers).await?);
     admin.batch(Batch::new().put(ada, "0").put(neighbour, "0").put(bob, "0").put(eve, "0")).await?;
 
