@@ -15,6 +15,7 @@ use cirrus_tests::backups::{files_below, moment, wait_archived};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::{check_replicated, check_split};
+use cirrus_tests::post;
 use cirrus_tests::replicas::verify_identical;
 use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::sql::{database, execute_request, integer, single_integer, statement};
@@ -142,7 +143,7 @@ async fn every_restore_of_a_bank_has_the_right_total() -> TestResult {
 /// Returns two users in shard 1 and two in shard 2.
 async fn four_users(cluster: &TestCluster) -> Result<[String; 4]> {
     let status = cluster.status().await?;
-    let users = [1, 2].map(|shard_id| keys_of_shard(&status, shard_id, "user", 2)).concat();
+    let users = [1, 2].map(|shard_id| keys_of_shard(&status, shard_id, "post", 2)).concat();
     users.try_into().ok().context("four users")
 }
 
@@ -255,6 +256,33 @@ async fn a_users_restore_names_its_partners_and_can_take_them_along() -> TestRes
     assert_eq!(balances(&client, &all, None).await?, [&[-1], &before[1..]].concat());
     assert_eq!(partners(&["--with-partners"]).await?, with_theirs);
     assert_eq!(balances(&client, &all, None).await?, [-1, 0, 11, -10, 7], "ben's earlier transfer stays");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delivered_message_makes_its_sender_and_its_receiver_partners() -> TestResult {
+    let options = ClusterOptions { nodes: 1, shards: 2, encrypted: true, ..Default::default() };
+    let cluster = TestCluster::start(options).await?;
+    let (client, cirrus) = (cluster.client(true).await?, cluster.command_line());
+    let [ada, amy, bob, ben] = &four_users(&cluster).await?;
+    client.admin().upload_library(post::LIBRARY_NAME, post::LIBRARY).await?;
+    cluster.begin_archive().await?;
+    let delivered = async || eventually("all have arrived", async || post::check(&client).await).await;
+    post::mail(&client, (ada, ben), 1, 0).await?;
+    delivered().await?;
+    let at = moment().await?.to_string();
+    for receiver in [amy, bob] {
+        post::mail(&client, (ada, receiver), 2, 0).await?;
+    }
+    assert_eq!(delivered().await?, (0, 5));
+    for (user, expected) in [(ada, vec![amy, bob]), (amy, vec![ada]), (bob, vec![ada]), (ben, vec![])] {
+        let output = cirrus.succeeds(&["restore-user", user, "--at", &at, "--dry-run", "-o", "json"]).await?;
+        let partners = json_lines(&output)?[0]["partners"].as_array().cloned().unwrap_or_default();
+        let found: BTreeSet<_> = partners.iter().filter_map(|partner| partner["user"].as_str()).collect();
+        assert_eq!(found, expected.into_iter().map(String::as_str).collect(), "{output}");
+    }
+    cirrus.succeeds(&["restore-user", bob, "--at", &at, "--with-partners"]).await?;
+    assert_eq!(post::check(&client).await?, (0, 3), "what was sent has arrived, and nothing else");
     Ok(())
 }
 
