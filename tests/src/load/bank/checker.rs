@@ -55,7 +55,8 @@ fn require(holds: bool, kind: AnomalyKind, evidence: impl FnOnce() -> String) ->
 
 fn check_total(states: &[State], source: &dyn fmt::Display) -> Result<(), Anomaly> {
     let excess: i64 = states.iter().map(|state| state.balance - OPENING_BALANCE).sum();
-    require(excess == 0, AnomalyKind::WrongTotal, || format!("the total is off by {excess} in {source}"))
+    let shown = &states[..states.len().min(12)];
+    require(excess == 0, AnomalyKind::WrongTotal, || format!("the total is off by {excess} in {source}: {shown:?}"))
 }
 
 /// Checks that the answers are those of a bank with this many accounts, whose transactions are strictly serializable.
