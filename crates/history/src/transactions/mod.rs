@@ -17,10 +17,20 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use cirrus_engine::tables::owner_of;
+use cirrus_engine::tables::timer_keys::is_timer_entry;
 use cirrus_proto::internal::v1::Effect;
 
-/// Returns the users whose data these effects change.
+/// Returns the users whose keys or databases these effects change.
 pub(crate) fn users_of(effects: &[Effect]) -> BTreeSet<Bytes> {
-    let owners = effects.iter().filter_map(|effect| owner_of(effect.table(), &effect.key, false));
+    owners_of(effects, |_| false)
+}
+
+/// Like [`users_of`], but also those whose timers or messages they change. A delivery may change nothing else in its sender's shard.
+pub(crate) fn users_with_timers_of(effects: &[Effect]) -> BTreeSet<Bytes> {
+    owners_of(effects, |effect| is_timer_entry(effect.table(), &effect.key))
+}
+
+fn owners_of(effects: &[Effect], counts_too: fn(&Effect) -> bool) -> BTreeSet<Bytes> {
+    let owners = effects.iter().filter_map(|effect| owner_of(effect.table(), &effect.key, counts_too(effect)));
     owners.map(|owner| Bytes::copy_from_slice(&owner)).collect()
 }

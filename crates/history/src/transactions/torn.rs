@@ -17,7 +17,7 @@ use cirrus_proto::{CATALOG_SHARD, Failure, Reason, time_with_ms};
 use tokio::time::Instant;
 
 use super::ledger::{commit_stored_by, one_slot};
-use super::users_of;
+use super::users_with_timers_of;
 use crate::past::Past;
 
 const TRANSACTIONS_SHOWN: usize = 1000;
@@ -113,7 +113,7 @@ impl Comparison {
             return Ok(());
         }
         let (parts, mut written) =
-            (self.transactions.entry(record.transaction_id).or_default(), users_of(command.effects));
+            (self.transactions.entry(record.transaction_id).or_default(), users_with_timers_of(command.effects));
         let (client_id, sequence) = (Bytes::copy_from_slice(&record.client_id), record.sequence);
         parts.described = TornTransaction {
             transaction_id: record.transaction_id,
@@ -128,7 +128,7 @@ impl Comparison {
         }
         for effect in command.effects {
             if let Some(commit) = commit_stored_by(effect)? {
-                parts.promised = Some(users_of(&commit.writes));
+                parts.promised = Some(users_with_timers_of(&commit.writes));
             }
         }
         let names = written.iter().chain(parts.promised.iter().flatten()).chain([&record.routing_key]);
@@ -174,7 +174,12 @@ impl Comparison {
 
 #[cfg(test)]
 mod tests {
-    use super::super::examples::{ADA, BOB, Logs, cursor};
+    use cirrus_engine::effect;
+    use cirrus_engine::tables::timer_keys::record_key;
+    use cirrus_proto::internal::v1::{CommandRecord, Table};
+    use cirrus_proto::v1::TimerId;
+
+    use super::super::examples::{ADA, BOB, Logs, commit, cursor};
     use super::*;
 
     /// Transaction 7 moves something from ada in shard 1 to bob in shard 2. Each shard keeps this many of its commands.
@@ -198,6 +203,16 @@ mod tests {
         assert_eq!(sides([2, 1]), [(7, vec![ADA.into()], vec![BOB.into()])]);
         assert_eq!(sides([0, 2]), [(7, vec![BOB.into()], vec![ADA.into()])]);
         assert_eq!([sides([2, 2]), sides([0, 1])], [[], []]);
+    }
+
+    #[test]
+    fn a_message_is_named_if_its_sender_has_lost_nothing_and_its_receiver_the_delivery() {
+        let (mut logs, mut comparison) = (Logs::default(), Comparison::default());
+        let id = TimerId { user: ADA.into(), receiver: BOB.into(), sequence: 1, ..TimerId::default() };
+        let record = CommandRecord { transaction_id: 7, ..CommandRecord::default() };
+        logs.push(1, 101, record, vec![effect::delete(Table::Sql, record_key(&id)), commit(7, 1007, 100, 101)]);
+        logs.commands(1).try_for_each(|command| comparison.add(&command, true)).unwrap();
+        assert_eq!(comparison.torn(&[cursor(1), cursor(2)], 50).transactions[0].lost_users, [BOB]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use cirrus_proto::v1::{ChangeAddress, SlotRange};
 use cirrus_proto::{Failure, Reason};
 
 use crate::transactions::ledger::{LockId, commit_stored_by, one_slot};
-use crate::transactions::users_of;
+use crate::transactions::users_with_timers_of;
 
 /// Each takes a few hundred bytes. Only those near the wanted moment count, unless some shards are archived much further than others.
 const STEPS_MAX: usize = 4_000_000;
@@ -80,7 +80,7 @@ impl Needs {
         command: &LoggedCommand<'_>,
         by: Option<(ChangeAddress, u64)>,
     ) -> Result<(), Failure> {
-        if !command.is_release() || users_of(command.effects).is_empty() {
+        if !command.is_release() || users_with_timers_of(command.effects).is_empty() {
             return Ok(());
         }
         let (step, slots) = (Step::Commit(command.record.transaction_id), one_slot(command.record.home_slot));
