@@ -88,6 +88,21 @@ impl Coordinator {
             waited.map_err(|_| late("it waited for other transactions of its user"))?;
             progress.step("wait", || "for earlier transactions of the same user".to_owned());
         }
+        let attempts = self.try_until_deadline(home, handover, age, progress, unfinished);
+        match ticket {
+            Some(ticket) => ticket.hold_during(attempts).await,
+            None => attempts.await,
+        }
+    }
+
+    async fn try_until_deadline(
+        &self,
+        home: &Shard,
+        handover: &Handover,
+        age: Age,
+        progress: &mut Progress,
+        unfinished: &mut Vec<Unfinished>,
+    ) -> CommandResult {
         let mut first_locks = handover.needs.by_shard(&*self.router.shard_map()?);
         loop {
             let mut attempt = Attempt::open(&self.router, home, handover, age, self.cluster.limits())?;
@@ -111,7 +126,7 @@ impl Coordinator {
             if !self.completion.try_release(&mut closed, Instant::now() + RELEASE_WAIT).await {
                 unfinished.push(closed);
             }
-            if Instant::now() + pause >= deadline {
+            if Instant::now() + pause >= handover.deadline() {
                 return Err(late(&doing));
             }
             if !pause.is_zero() {

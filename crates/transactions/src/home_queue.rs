@@ -2,9 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
+
+/// A transaction that takes longer probably waits for a shard without a leader, which the user's next ones may not need.
+const TURN_MAX: Duration = Duration::from_millis(250);
 
 type Turns = Arc<tokio::sync::Mutex<()>>;
 
@@ -39,6 +43,16 @@ impl Ticket<'_> {
             self.turn = Some(self.turns.clone().lock_owned().await);
         }
     }
+
+    /// Does a transaction's work, and lets the next one begin if that takes long.
+    pub(crate) async fn hold_during<T>(self, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        if let Ok(outcome) = tokio::time::timeout(TURN_MAX, &mut work).await {
+            return outcome;
+        }
+        drop(self);
+        work.await
+    }
 }
 
 impl Drop for Ticket<'_> {
@@ -67,5 +81,13 @@ mod tests {
         assert!(second.wait().now_or_never().is_some());
         drop((second, other));
         assert!(queue.0.lock().is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_transaction_that_is_stuck_does_not_keep_its_turn() {
+        let queue = HomeQueue::default();
+        let (first, mut second) = (queue.join(b"ada"), queue.join(b"ada"));
+        let next_begins = first.hold_during(second.wait());
+        assert!(tokio::time::timeout(Duration::from_secs(60), next_begins).await.is_ok());
     }
 }

@@ -8,7 +8,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Done, Table};
 use cirrus_proto::v1::TimerId;
 
-use super::record::queue_of;
+use super::record::{Timer, queue_of};
 use crate::tables::timer_keys::{DUE, due_from, due_time, id_of_due};
 use crate::{ShardHead, Transaction};
 
@@ -61,7 +61,9 @@ impl DueScan {
         })?;
         let with_calls = |id| {
             let calls = queue_of(tx, &id)?.map_or(1, |queue| queue.next_sequence - queue.first_sequence);
-            Ok((id, calls))
+            // Commands for the messages behind one that has failed would probably only repeat its wait.
+            let has_failed = calls > 1 && Timer::due(tx, &id)?.is_some_and(|first| first.stored.failure.is_some());
+            Ok((id, if has_failed { 1 } else { calls }))
         };
         ids.into_iter().map(with_calls).collect()
     }
