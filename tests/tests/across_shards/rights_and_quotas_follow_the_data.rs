@@ -48,6 +48,12 @@ function recall(key, user)
     return (kv.get('{' .. user .. '}.note') or 'nothing') .. ' ' .. tables
 end
 
+function overwrite(key, pointer, bytes)
+    local target = kv.get(pointer)
+    if target then kv.put(target, string.rep('y', tonumber(bytes))) end
+    return 'ok'
+end
+
 function hold(key, other)
     if kv.get(other) then _sleep(0.05) end
     return 'held'
@@ -109,6 +115,11 @@ async fn a_full_user_gets_nothing_from_another_shard() -> TestResult {
     assert!(refused.reason() == Some(Reason::StorageQuotaExceeded) && refused.to_string().contains(bob), "{refused}");
     assert_eq!(client.increment(ada, 0).await?, stored);
     client.batch(Batch::new().increment(ada, 1).delete(format!("{{{bob}}}.0"))).await?;
+    // A value that shrinks needs no room, even if the call finds its key only after it has locked the user.
+    let pointer = &format!("{{{bob}}}.pointer");
+    client.put(pointer, format!("{{{bob}}}.1")).await?;
+    cluster.command_line().succeeds(&["quota", "set", bob, "--bytes", "50KB"]).await?;
+    assert_eq!(outcome(client, request("overwrite", &[ada, pointer], &["20000"])).await, "ok");
     Ok(())
 }
 

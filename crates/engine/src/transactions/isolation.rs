@@ -344,6 +344,12 @@ impl IsolatedView for Isolation<'_> {
             if !self.has_locked(&user) {
                 // The next run may read the key. A database that read as absent writes pages that it would never read.
                 self.miss(&user, Some((table, key)).filter(|_| table == Table::Data));
+            } else if table == Table::Data
+                && self.remote.is_some_and(|remote| remote.stored_bytes(&user) > 0)
+                && self.known(table, key, &user).is_none()
+            {
+                // The user's quota needs the size of the value that is replaced.
+                self.miss(&user, Some((table, key)));
             }
         } else if self.buckets != 0 {
             self.check_user(&user)?;
