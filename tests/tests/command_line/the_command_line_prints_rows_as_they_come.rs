@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use cirrus_tests::cluster::{TestCluster, cirrus_binary};
+use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::sql::{database, statement};
 use cirrus_tests::tier::size;
@@ -47,7 +47,9 @@ async fn run(cluster: &TestCluster, arguments: &[&str], input: &str) -> Result<(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_of_them_or_an_error() -> TestResult {
-    let cluster = TestCluster::of_any_size().await?;
+    // On a busy machine, printing what has arrived can take longer than a node waits by default.
+    let config = "[sql]\nstream_idle_ms = 120000".to_owned();
+    let cluster = TestCluster::start(ClusterOptions { nodes: size(1, 3), config, ..ClusterOptions::default() }).await?;
     let create = vec![statement("CREATE TABLE t (a)", []), statement("INSERT INTO t VALUES (1)", [])];
     cluster.node(1)?.execute_sql(&database("ada", "book"), create, None).await?;
     let query = ["sql", "query", "ada/book"];
