@@ -70,9 +70,19 @@ async fn requests_cross_shards_only_once_the_upgrade_is_final() -> TestResult {
     cluster.set_program(1, &cirrus_binary()?, &["--preserve-downgrade"])?;
     cluster.start_all().await?;
     assert_eq!(transfer_across_shards(&cluster).await?, [Some(Reason::CrossShard); 2]);
+    let (client, set_timer) = (cluster.client(true).await?, call_request("later.set", "foo", &[]));
+    client
+        .admin()
+        .upload_library("later", "function set() timer.set('t', now() + 1e9, 'later.set') return 1 end")
+        .await?;
+    assert_eq!(
+        client.raw().send(set_timer.clone()).await.err().and_then(|error| error.reason()),
+        Some(Reason::ChangeRefused)
+    );
     cluster.command_line().succeeds(&["upgrade", "finalize"]).await?;
     wait_for_level(&cluster, NEW_LEVEL).await?;
     assert_eq!(transfer_across_shards(&cluster).await?, [None; 2]);
+    client.raw().send(set_timer).await?;
     Ok(())
 }
 
