@@ -19,6 +19,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// After this time, the rest is left to the [`Resolver`](crate::Resolver)s, so that a failed shard does not pile up tasks here.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Nobody waits for the deletion of commit records. So they are deleted together at the multiples of this time, and share a log entry.
+const FORGET_TICK_MS: u64 = 100;
 
 /// How a transaction has ended.
 #[derive(Clone)]
@@ -78,6 +80,8 @@ impl Completion {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
         if matches!(unfinished.decision, Decision::Committed(_)) {
+            tokio::time::sleep(Duration::from_millis(FORGET_TICK_MS - home.clock().now().now_ms % FORGET_TICK_MS))
+                .await;
             self.forget(home, unfinished.transaction_id, unfinished.clock_ms).await;
         }
     }
