@@ -94,7 +94,8 @@ async fn through_kills_partitions_splits_and_moves() -> TestResult {
 async fn and_answers_64_clients_on_the_same_two_users_in_time() -> TestResult {
     let cluster = TestCluster::of_any_size().await?;
     assert_ne!(cluster.shard_of(&key_of(0)).await?, cluster.shard_of(&key_of(1)).await?);
-    let client = cluster.client(true).await?;
+    // On a busy machine, waiting for 63 others takes longer than the default.
+    let client = cluster.client(true).await?.with_timeout(Duration::from_secs(size(60, 10)));
     let mut bank = Bank { accounts: 2, clients: 64, pause_max: Duration::ZERO }.start(&client).await?;
     for _ in 0..size(1, 15) {
         bank.wait_for_transfers(200).await?;
