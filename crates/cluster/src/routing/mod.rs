@@ -182,6 +182,8 @@ impl Router {
         let _running = match &command.kind {
             // An import that has begun must end before its deadline. Its sender pays afterwards.
             Some(command::Kind::SqlImport(part)) if part.first_page > 1 => None,
+            // It has had its turn as a query. The debt from that run must not keep it from ever finishing.
+            Some(command::Kind::ReadCall(_)) => None,
             _ => Some(shares.enter(Claim::of_command(&command), &policy, deadline).await?),
         };
         Ok(Routed { value: shard.execute(command, deadline).await?, leader_address: None })

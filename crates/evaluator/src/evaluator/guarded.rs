@@ -5,6 +5,7 @@ use std::time::Duration;
 use cirrus_access::{Action, Resource, needs};
 use cirrus_engine::{Cost, Transaction, describe};
 use cirrus_proto::internal::v1::Command;
+use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::{Principal, Reason};
 use cirrus_replication::{Evaluated, Stopped, ThreadKind};
 
@@ -33,7 +34,9 @@ impl ShardEvaluator {
         let (claim, before) = (Claim::of_command(command), transaction.savepoint());
         let mut evaluated = if is_measured(command, thread) {
             let shares = self.shares.clone();
-            if !self.attempt.is_paid {
+            // A call that is refused for the debt of its own earlier runs would begin anew, and never finish.
+            let has_run = transaction.replay().is_some() || matches!(command.kind, Some(Kind::ReadCall(_)));
+            if !self.attempt.is_paid && !has_run {
                 shares.check_debt(claim)?;
             }
             shares.measure(claim, || self.run_unguarded(command, transaction, thread))?

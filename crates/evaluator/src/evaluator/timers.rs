@@ -29,7 +29,9 @@ pub(super) fn run(
     // The user who has set the timer or sent the message pays for it, so that nobody can use up another's share.
     let (anonymous, user, shares) = (Caller::default(), timer.id.user.clone(), evaluator.shares.clone());
     let claim = Claim::of_caller(Some(&anonymous), &user);
-    let running = match shares.check_debt(claim).and_then(|()| shares.enter_now(claim, &evaluator.rights.policy())) {
+    // Only the first run of a transaction waits for its turn, since the later ones would wait for the debt of the earlier ones.
+    let enter = || shares.check_debt(claim).and_then(|()| shares.enter_now(claim, &evaluator.rights.policy()));
+    let _running = match transaction.replay().is_none().then(enter).transpose() {
         Ok(running) => running,
         Err(refusal) => {
             let pause_ms = refusal.retry_after.unwrap_or_default().as_millis() as u64 + 1;
@@ -55,9 +57,6 @@ pub(super) fn run(
         }
         Err(stopped) => return Err(stopped),
     };
-    if transaction.is_discarded() {
-        running.refund();
-    }
     // A failure writes the record again, with its value.
     shares.charge_bytes(claim, transaction.write_set_bytes(), true);
     let turn = TimerTurn { outcome: outcome.into(), late_ms, took_us: began.elapsed().as_micros() as u64, pause_ms: 0 };
