@@ -1,8 +1,7 @@
 //! Converts statement parameters that were given on the command line.
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
-use cirrus_client::v1::{SqlCell, SqlNull, SqlStatement, sql_cell::Kind};
+use cirrus_client::v1::SqlStatement;
+use cirrus_proto::json::sql::cell_from_json;
 use serde_json::Value;
 
 use super::statement;
@@ -22,38 +21,20 @@ pub(super) fn bind(statements: Vec<String>, arguments: ParameterArguments) -> Re
         return Err(CommandError::local(problem));
     };
     let cells = parameters.into_iter().enumerate().map(|(index, parameter)| {
-        let kind = if json { from_json(parameter) } else { Ok(Kind::Text(parameter)) };
-        let kind = kind.map_err(|problem| CommandError::local(format!("parameter {}: {problem}", index + 1)))?;
-        Ok(SqlCell { kind: Some(kind) })
+        let value = if json { json_arguments::parse(parameter.as_bytes()) } else { Ok(None) };
+        let cell = value.and_then(|value| cell_from_json(value.unwrap_or(Value::String(parameter))));
+        cell.map_err(|problem| CommandError::local(format!("parameter {}: {problem}", index + 1)))
     });
     statement.parameters = cells.collect::<Result<_, CommandError>>()?;
     Ok(statements)
 }
 
-fn from_json(parameter: String) -> Result<Kind, String> {
-    let Some(value) = json_arguments::parse(parameter.as_bytes())? else { return Ok(Kind::Text(parameter)) };
-    Ok(match value {
-        Value::Null => Kind::Null(SqlNull {}),
-        Value::Bool(value) => Kind::Int64(value.into()),
-        Value::Number(number) => match (number.as_i64(), number.as_f64()) {
-            (Some(integer), _) => Kind::Int64(integer),
-            (None, Some(double)) if number.is_f64() => Kind::Double(double),
-            _ => return Err(format!("{number} does not fit in signed 64 bits")),
-        },
-        Value::String(text) => Kind::Text(text),
-        Value::Object(fields) if fields.len() == 1 && fields.get("base64").is_some_and(Value::is_string) => {
-            let bytes = BASE64_STANDARD.decode(fields["base64"].as_str().unwrap_or_default());
-            Kind::Blob(bytes.map_err(|error| format!("base64: {error}"))?.into())
-        }
-        Value::Array(_) | Value::Object(_) => {
-            return Err(r#"a list or an object is no value of SQL; a blob is {"base64": "…"}"#.to_owned());
-        }
-    })
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use cirrus_client::v1::SqlNull;
+    use cirrus_client::v1::sql_cell::Kind;
+
     use super::*;
 
     fn bound(parameters: &[&str], json: bool) -> Result<Vec<Kind>, CommandError> {

@@ -2,13 +2,12 @@
 
 use std::io;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use cirrus_client::ClientError;
-use cirrus_client::v1::{SqlCell, SqlColumn, SqlQueryStreamResponse, SqlResult, SqlRow, sql_cell};
+use cirrus_client::v1::{SqlCell, SqlColumn, SqlQueryStreamResponse, SqlResult, sql_cell};
+use cirrus_proto::json::sql::{column_to_json, results_to_json, row_to_json};
 use comfy_table::{Attribute, Cell, Table};
 use futures::{Stream, StreamExt as _};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::arguments::Format;
 use crate::output::{self, cell};
@@ -16,7 +15,7 @@ use crate::output::{self, cell};
 /// Prints the results of a request's statements.
 pub(super) fn print(format: Format, results: &[SqlResult]) -> io::Result<()> {
     match format {
-        Format::Json => output::json(&json!({ "results": results.iter().map(object).collect::<Vec<_>>() })),
+        Format::Json => output::json(&results_to_json(results)),
         Format::Table => {
             for result in results {
                 if result.columns.is_empty() {
@@ -76,7 +75,7 @@ impl Printer {
         let mut text = String::new();
         if self.begun.is_none_or(|(statement, _)| statement != part.statement) {
             text.push_str(if self.begun.is_none() { "{\"results\":[" } else { "," });
-            let columns: Vec<Value> = part.columns.iter().map(json_column).collect();
+            let columns: Vec<Value> = part.columns.iter().map(column_to_json).collect();
             text.push_str(&format!("{{\"columns\":{},\"rows\":[", Value::from(columns)));
             self.begun = Some((part.statement, 0));
         }
@@ -86,7 +85,7 @@ impl Printer {
                 text.push(',');
             }
             rows.1 += 1;
-            text.push_str(&json_row(row).to_string());
+            text.push_str(&row_to_json(row).to_string());
         }
         if part.last {
             text.push_str("],\"affected_rows\":0,\"last_insert_rowid\":0}");
@@ -155,39 +154,10 @@ fn real_text(real: f64) -> String {
     format!("{real:?}")
 }
 
-fn object(result: &SqlResult) -> Value {
-    json!({
-        "columns": result.columns.iter().map(json_column).collect::<Vec<_>>(),
-        "rows": result.rows.iter().map(json_row).collect::<Vec<_>>(),
-        "affected_rows": result.affected_rows,
-        "last_insert_rowid": result.last_insert_rowid,
-    })
-}
-
-fn json_column(column: &SqlColumn) -> Value {
-    json!({ "name": column.name, "declared_type": column.declared_type })
-}
-
-fn json_row(row: &SqlRow) -> Value {
-    row.cells.iter().map(json_cell).collect()
-}
-
-/// Formats a value as JSON. Blobs become {"base64": "…"}; doubles that JSON cannot express become strings.
-fn json_cell(value: &SqlCell) -> Value {
-    match &value.kind {
-        None | Some(sql_cell::Kind::Null(_)) => Value::Null,
-        Some(sql_cell::Kind::Int64(integer)) => Value::from(*integer),
-        Some(sql_cell::Kind::Double(real)) if real.is_finite() => Value::from(*real),
-        Some(sql_cell::Kind::Double(real)) => Value::from(real_text(*real)),
-        Some(sql_cell::Kind::Text(text)) => Value::from(text.as_str()),
-        Some(sql_cell::Kind::Blob(blob)) => json!({ "base64": BASE64_STANDARD.encode(blob) }),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cirrus_client::v1::SqlNull;
+    use cirrus_client::v1::{SqlNull, SqlRow};
 
     #[test]
     fn json_in_parts_is_json_as_a_whole() {
@@ -212,7 +182,7 @@ mod tests {
             SqlResult { columns, ..Default::default() },
             SqlResult::default(),
         ];
-        let whole = json!({ "results": whole.iter().map(object).collect::<Vec<_>>() });
+        let whole = results_to_json(&whole);
         assert_eq!(text + "]}", whole.to_string());
     }
 
@@ -228,7 +198,10 @@ mod tests {
         let cells = kinds.into_iter().map(|kind| SqlCell { kind: Some(kind) }).collect();
         let columns = ["n", "i", "d", "t", "b"].map(|name| SqlColumn { name: name.to_owned(), ..Default::default() });
         let result = SqlResult { columns: columns.into(), rows: vec![SqlRow { cells }], ..Default::default() };
-        assert_eq!(object(&result)["rows"].to_string(), r#"[[null,-7,2.0,"a\nb",{"base64":"/w=="}]]"#);
+        assert_eq!(
+            results_to_json(std::slice::from_ref(&result))["results"][0]["rows"].to_string(),
+            r#"[[null,-7,2.0,"a\nb",{"base64":"/w=="}]]"#
+        );
         let lines = output::table_text(&table(&result));
         assert!(lines.ends_with("\nNULL  -7  2.0  a\\nb  \\xff"), "{lines}");
     }

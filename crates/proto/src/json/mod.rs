@@ -1,0 +1,170 @@
+//! Converts keys and values to and from JSON, for the command line and HTTP.
+
+pub mod sql;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use serde_json::{Map, Number, Value};
+
+use crate::v1::lua_value::Kind;
+use crate::v1::{KeyValuePair, LuaValue};
+
+/// Bytes that are not UTF-8 become an object with only this field, which contains them as base64.
+const BASE64: &str = "base64";
+
+/// Converts a procedure's argument. A number with a fraction or an exponent becomes a double, and any other number becomes a 64-bit
+/// integer.
+///
+/// # Errors
+/// Fails with a description of the problem if a number does not fit in 64 bits, or if base64 is invalid.
+pub fn from_json(value: &Value) -> Result<LuaValue, String> {
+    Ok(match value {
+        Value::Null => LuaValue::nil(),
+        Value::Bool(boolean) => (*boolean).into(),
+        Value::Number(number) => match (number.as_i64(), number.as_f64()) {
+            (Some(integer), _) => integer.into(),
+            (None, Some(double)) if number.is_f64() => double.into(),
+            _ => return Err(format!("{number} does not fit in signed 64 bits")),
+        },
+        Value::String(text) => text.clone().into(),
+        Value::Array(values) => values.iter().map(from_json).collect::<Result<_, _>>()?,
+        Value::Object(fields) => match fields.get(BASE64) {
+            Some(Value::String(text)) if fields.len() == 1 => {
+                BASE64_STANDARD.decode(text).map_err(|error| format!("{BASE64}: {error}"))?.into()
+            }
+            _ => {
+                let entries = fields.iter().map(|(name, value)| Ok((name.clone(), from_json(value)?)));
+                entries.collect::<Result<Vec<(String, LuaValue)>, String>>()?.into_iter().collect()
+            }
+        },
+    })
+}
+
+/// Converts a procedure's result.
+pub fn to_json(value: &LuaValue) -> Value {
+    match &value.kind {
+        None | Some(Kind::Nil(_)) => Value::Null,
+        Some(Kind::Boolean(boolean)) => Value::from(*boolean),
+        Some(Kind::Int64(integer)) => Value::from(*integer),
+        // JSON has no infinities and no NaN. Their names as strings are more useful than null.
+        Some(Kind::Double(double)) => {
+            Number::from_f64(*double).map_or_else(|| Value::from(double.to_string()), Value::Number)
+        }
+        Some(Kind::Bytes(bytes)) => text(bytes),
+        Some(Kind::List(list)) => list.values.iter().map(to_json).collect(),
+        Some(Kind::Map(map)) => {
+            let value_of = |value: &Option<LuaValue>| value.as_ref().map_or(Value::Null, to_json);
+            let entries = map.entries.iter();
+            let fields = entries.map(|entry| (key_text(&entry.key), value_of(&entry.value)));
+            Value::Object(fields.collect())
+        }
+    }
+}
+
+/// Maximum number of values in a request's JSON. Without a limit, a small request could fill the memory: an empty list takes 50 times as
+/// much memory as its two characters in JSON.
+pub const VALUES_MAX: usize = 250_000;
+
+/// Returns an upper bound on the number of values in a JSON text, without parsing it.
+pub fn count_values(json: &[u8]) -> usize {
+    let (mut values, mut in_text, mut is_escaped) = (1, false, false);
+    for byte in json {
+        match byte {
+            _ if is_escaped => is_escaped = false,
+            b'\\' if in_text => is_escaped = true,
+            b'"' => in_text = !in_text,
+            b',' | b'[' | b'{' if !in_text => values += 1,
+            _ => {}
+        }
+    }
+    values
+}
+
+/// Adds bytes to an object: as text under `name` if they are UTF-8, otherwise as base64 under `name_base64`.
+pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => object.insert(name.to_owned(), Value::from(text)),
+        Err(_) => object.insert(format!("{name}_{BASE64}"), Value::from(BASE64_STANDARD.encode(bytes))),
+    };
+}
+
+/// Converts a key and its value to the JSON object that a scan returns for them.
+pub fn pair_to_json(pair: &KeyValuePair, keys_only: bool) -> Value {
+    let mut object = Map::new();
+    insert_bytes(&mut object, "key", &pair.key);
+    if !keys_only {
+        insert_bytes(&mut object, "value", &pair.value);
+    }
+    object.insert("version".to_owned(), Value::from(pair.version));
+    object.insert("expires_at_ms".to_owned(), Value::from(pair.expires_at_ms));
+    object.insert("flags".to_owned(), Value::from(pair.flags));
+    Value::from(object)
+}
+
+/// Formats a map's key as text. Bytes that are not UTF-8 are escaped, as in `\xff`, so that different keys remain different.
+fn key_text(key: &[u8]) -> String {
+    std::str::from_utf8(key).map_or_else(|_| key.escape_ascii().to_string(), str::to_owned)
+}
+
+fn text(bytes: &Bytes) -> Value {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => Value::from(text),
+        Err(_) => Value::Object(Map::from_iter([(BASE64.to_owned(), Value::from(BASE64_STANDARD.encode(bytes)))])),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn every_value_comes_back_as_it_was() {
+        for text in [
+            "null",
+            "true",
+            "9223372036854775807",
+            "-9223372036854775808",
+            "9007199254740993",
+            "0.1",
+            "1e+300",
+            "\"grüß\"",
+            "[]",
+            "[1,[null,{}]]",
+            r#"{"a":1,"b":{"c":[false]}}"#,
+            r#"{"base64":"/wA="}"#,
+            r#"{"base64":1}"#,
+        ] {
+            let value: Value = serde_json::from_str(text).unwrap();
+            assert_eq!(to_json(&from_json(&value).unwrap()), value, "{text}");
+        }
+    }
+
+    #[test]
+    fn what_has_no_type_is_refused() {
+        for (text, problem) in [
+            ("9223372036854775808", "does not fit"),
+            (r#"{"base64":"?"}"#, "base64:"),
+            ("[18446744073709551615]", "fit"),
+        ] {
+            let value: Value = serde_json::from_str(text).unwrap();
+            assert!(from_json(&value).unwrap_err().contains(problem), "{text}");
+        }
+    }
+
+    #[test]
+    fn values_are_counted_outside_of_texts() {
+        for (json, values) in [("7", 1), (r#""a,[\",{""#, 1), (r#"[1, "\\", [2]]"#, 5), ("[[],[]]", 5)] {
+            assert_eq!(count_values(json.as_bytes()), values, "{json}");
+        }
+    }
+
+    #[test]
+    fn bytes_are_text_where_they_are_text() {
+        let mut object = Map::new();
+        insert_bytes(&mut object, "key", "grüß".as_bytes());
+        insert_bytes(&mut object, "value", &[0xFF, 0]);
+        assert_eq!(Value::from(object).to_string(), r#"{"key":"grüß","value_base64":"/wA="}"#);
+    }
+}

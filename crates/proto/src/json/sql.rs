@@ -1,0 +1,64 @@
+//! Converts SQL's values and results to and from JSON, for the command line and HTTP.
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::{Value, json};
+
+use crate::v1::sql_cell::Kind;
+use crate::v1::{SqlCell, SqlColumn, SqlNull, SqlResult, SqlRow};
+
+/// Converts a statement's parameter. A boolean becomes 0 or 1, and `{"base64": "…"}` a blob.
+///
+/// # Errors
+/// A description of the problem, for a list, another object, or a whole number beyond 64 bits.
+pub fn cell_from_json(value: Value) -> Result<SqlCell, String> {
+    let kind = match value {
+        Value::Null => Kind::Null(SqlNull {}),
+        Value::Bool(value) => Kind::Int64(value.into()),
+        Value::Number(number) => match (number.as_i64(), number.as_f64()) {
+            (Some(integer), _) => Kind::Int64(integer),
+            (None, Some(double)) if number.is_f64() => Kind::Double(double),
+            _ => return Err(format!("{number} does not fit in signed 64 bits")),
+        },
+        Value::String(text) => Kind::Text(text),
+        Value::Object(fields) if fields.len() == 1 && fields.get("base64").is_some_and(Value::is_string) => {
+            let bytes = BASE64_STANDARD.decode(fields["base64"].as_str().unwrap_or_default());
+            Kind::Blob(bytes.map_err(|error| format!("base64: {error}"))?.into())
+        }
+        Value::Array(_) | Value::Object(_) => {
+            return Err(r#"a list or an object is no value of SQL; a blob is {"base64": "…"}"#.to_owned());
+        }
+    };
+    Ok(SqlCell { kind: Some(kind) })
+}
+
+/// Returns `{"results": [{"columns": […], "rows": [[…], …], "affected_rows": …, "last_insert_rowid": …}, …]}`.
+pub fn results_to_json(results: &[SqlResult]) -> Value {
+    let object = |result: &SqlResult| {
+        json!({
+            "columns": result.columns.iter().map(column_to_json).collect::<Value>(),
+            "rows": result.rows.iter().map(row_to_json).collect::<Value>(),
+            "affected_rows": result.affected_rows,
+            "last_insert_rowid": result.last_insert_rowid,
+        })
+    };
+    json!({ "results": results.iter().map(object).collect::<Value>() })
+}
+
+/// Returns a column's name and declared type.
+pub fn column_to_json(column: &SqlColumn) -> Value {
+    json!({ "name": column.name, "declared_type": column.declared_type })
+}
+
+/// Returns a list. Blobs become `{"base64": "…"}`; doubles that JSON cannot express become strings.
+pub fn row_to_json(row: &SqlRow) -> Value {
+    let cell = |cell: &SqlCell| match &cell.kind {
+        None | Some(Kind::Null(_)) => Value::Null,
+        Some(Kind::Int64(integer)) => Value::from(*integer),
+        Some(Kind::Double(real)) if real.is_finite() => Value::from(*real),
+        Some(Kind::Double(real)) => Value::from(format!("{real:?}")),
+        Some(Kind::Text(text)) => Value::from(text.as_str()),
+        Some(Kind::Blob(blob)) => json!({ "base64": BASE64_STANDARD.encode(blob) }),
+    };
+    row.cells.iter().map(cell).collect()
+}
