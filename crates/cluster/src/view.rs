@@ -257,7 +257,7 @@ impl ClusterView {
     }
 
     /// Returns the index of the catalog's log at which the snapshot was read.
-    pub(crate) fn read_at(&self) -> u64 {
+    pub fn read_at(&self) -> u64 {
         self.snapshot.read().read_at
     }
 

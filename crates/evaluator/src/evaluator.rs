@@ -92,7 +92,12 @@ impl ShardEvaluator {
             }
             Kind::ReadCall(read) => {
                 let request = read.request.as_ref().ok_or_else(|| Failure::invalid_field("request", "must be set"))?;
-                reply::Kind::Call(self.calls.read(request, transaction, &mut self.sql)?)
+                match self.calls.read(request, read.reports_reads, transaction, &mut self.sql)? {
+                    (response, None) => reply::Kind::Call(response),
+                    (response, reads) => {
+                        reply::Kind::CallWithReads(pb::CallWithReads { response: Some(response), reads })
+                    }
+                }
             }
             Kind::Lock(request) => reply::Kind::Locked(self.participant().lock(request, transaction)?),
             Kind::Release(request) => {

@@ -1,5 +1,7 @@
 //! The evaluators of a node's shards, and their shared state.
 
+use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -8,6 +10,8 @@ use cirrus_engine::sessions::{self, Admission};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, FollowLocalLogsResponse, Query, QueryResult};
 use cirrus_proto::limits::{Limits, SqlLimits};
+use cirrus_proto::name::ProcedureName;
+use cirrus_proto::v1::SqlDatabase;
 use cirrus_proto::v1::{
     CallRequest, FollowLogsRequest, RunningCall, SqlQueryStreamRequest, SqlQueryStreamResponse, SuspendedProcedure,
 };
@@ -171,6 +175,27 @@ impl Evaluators {
     /// Whether the procedure is declared read-only, according to this node's catalog.
     pub fn is_read_only(&self, request: &CallRequest) -> bool {
         self.context.catalog.is_read_only(&request.procedure, &request.key)
+    }
+
+    /// Returns a number that changes with what this node's catalog says about a call and these databases: the library's version and rights,
+    /// and the schemas. A part that is unreadable counts as missing.
+    pub fn digest_of_definitions(&self, call: Option<&CallRequest>, databases: &[SqlDatabase]) -> u64 {
+        let (catalog, mut hasher) = (&self.context.catalog, DefaultHasher::new());
+        if let Some((request, Ok(procedure))) = call.map(|request| (request, ProcedureName::parse(&request.procedure)))
+        {
+            let found = catalog.runnable(&procedure, &request.key, 0, std::time::Duration::ZERO);
+            found.ok().map(|found| found.runnable.source.version).hash(&mut hasher);
+            let policy = self.context.rights.policy();
+            let stored = policy.stored();
+            for role in stored.libraries.get(procedure.library).iter().flat_map(|granted| &granted.roles) {
+                (role, stored.roles.get(role).map(|role| &role.rules)).hash(&mut hasher);
+            }
+        }
+        for dbname in BTreeSet::from_iter(databases.iter().map(|database| &database.dbname)) {
+            let schema = catalog.read(|reads| schemas::current(reads, dbname)).ok().flatten();
+            schema.map(|schema| schema.version).hash(&mut hasher);
+        }
+        hasher.finish()
     }
 
     /// Returns whether SPHiveDB's protocol offers this dbfile, and whether it offers this dbname, according to this node's catalog.

@@ -26,6 +26,7 @@ mod rights;
 mod shares;
 mod token_bucket;
 
+pub use calls::read_recorder::READ_USERS_MAX;
 pub use calls::{CallId, LogSettings, last_of};
 pub use evaluators::{EvaluatorSettings, Evaluators};
 pub use governor::SuspensionSettings;

@@ -73,7 +73,7 @@ impl Command {
 impl Query {
     /// Returns a query that a node sends for itself. No rights are checked.
     pub fn own(kind: query::Kind, consistency: impl Into<i32>) -> Query {
-        Query { kind: Some(kind), consistency: consistency.into(), caller: None }
+        Query { kind: Some(kind), consistency: consistency.into(), caller: None, reports_reads: false }
     }
 
     /// Returns a client's query.

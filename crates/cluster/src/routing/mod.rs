@@ -255,7 +255,10 @@ impl Router {
         else {
             return Err(if level < feature_level::LAYOUT { Failure::unknown_feature_level() } else { failure });
         };
-        let kind = Some(command::Kind::ReadCall(ReadCall { request: Some(request.clone()) }));
+        let kind = Some(command::Kind::ReadCall(ReadCall {
+            request: Some(request.clone()),
+            reports_reads: query.reports_reads,
+        }));
         let command = Command { kind, caller: query.caller.clone() };
         let Routed { value, leader_address } = match self.command(shard_id, command, deadline, may_forward).await {
             // A read changes nothing, so it can simply be retried.
@@ -264,8 +267,12 @@ impl Router {
             }
             other => other,
         }?;
-        let Some(reply::Kind::Call(response)) = value.reply.kind else { return Err(unexpected(value.reply)) };
-        Ok(Routed { value: QueryResult { kind: Some(query_result::Kind::Call(response)) }, leader_address })
+        let kind = match value.reply.kind {
+            Some(reply::Kind::Call(response)) => query_result::Kind::Call(response),
+            Some(reply::Kind::CallWithReads(answer)) => query_result::Kind::CallWithReads(answer),
+            other => return Err(unexpected(other)),
+        };
+        Ok(Routed { value: QueryResult { kind: Some(kind) }, leader_address })
     }
 
     async fn forward_query(

@@ -5,6 +5,7 @@ mod handlers;
 mod library_scope;
 mod log_book;
 mod quick_procedures;
+pub(crate) mod read_recorder;
 mod runner;
 
 pub use self::controls::CallId;

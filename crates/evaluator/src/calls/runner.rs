@@ -1,5 +1,6 @@
 //! Runs procedure calls in a Luau runtime: finds the library version in the catalog, checks the keys, and builds the reply.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use cirrus_procedures::{
     AnyKey, Arguments, CallControl, CallOutcome, CallResult, Invocation, KeyScope, Runtime, Trace, check_trigger,
     fit_arguments,
 };
+use cirrus_proto::internal::v1::ReadSet;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
@@ -25,6 +27,7 @@ use super::handlers::CatalogHandlers;
 use super::library_scope::LibraryScope;
 use super::log_book::{LogBook, RunnerLines};
 use super::quick_procedures::QuickProcedures;
+use super::read_recorder::{ReadRecorder, Reads};
 use crate::call_metrics::{CallMetrics, KnownProcedures};
 use crate::catalog::{CATALOG_WAIT, CatalogHandle, Found};
 use crate::databases::{CallDatabases, SqlCommands, database_message};
@@ -104,19 +107,24 @@ impl CallRunner {
         self.answer(request, &chosen, transaction, thread, sql)
     }
 
-    /// Like [`call`](Self::call), but the procedure must be declared read-only.
+    /// Like [`call`](Self::call), but the procedure must be declared read-only. Also returns what it has read, with `reports_reads`.
     pub(crate) fn read(
         &mut self,
         request: &CallRequest,
+        reports_reads: bool,
         transaction: &mut Transaction<'_>,
         sql: &mut SqlCommands,
-    ) -> Result<CallResponse, Stopped> {
-        let chosen = self.chosen(request, transaction, ThreadKind::Own)?;
+    ) -> Result<(CallResponse, Option<ReadSet>), Stopped> {
+        let chosen = Chosen {
+            reads: reports_reads.then(RefCell::default),
+            ..self.chosen(request, transaction, ThreadKind::Own)?
+        };
         if !chosen.declaration().is_some_and(|declaration| declaration.read_only) {
             let problem = format!("{} is not declared read-only, and runs on the shard's leader", request.procedure);
             return Err(Failure::new(Reason::NotReadOnly, problem).with("field", "consistency").into());
         }
-        Ok(self.answer(request, &chosen, transaction, ThreadKind::Own, sql)?.0)
+        let (response, _) = self.answer(request, &chosen, transaction, ThreadKind::Own, sql)?;
+        Ok((response, chosen.reads.map(|reads| reads.into_inner().into_message())))
     }
 
     fn answer(
@@ -264,7 +272,7 @@ impl CallRunner {
             }
             Err(failure) => Err(failure.into()),
             Ok(found) => {
-                let chosen = Chosen { procedure, found, user: routing_key(&request.key) };
+                let chosen = Chosen { procedure, found, user: routing_key(&request.key), reads: None };
                 check_trigger(&request.procedure, chosen.declaration(), trigger)?;
                 Ok(chosen)
             }
@@ -304,6 +312,8 @@ impl CallRunner {
         });
         let confined = confined.transpose()?;
         let scope = confined.as_ref().map_or(&AnyKey as &dyn KeyScope, |confined| confined);
+        let recorder = chosen.reads.as_ref().map(|reads| ReadRecorder { scope, reads });
+        let scope = recorder.as_ref().map_or(scope, |recorder| recorder);
         let handlers = CatalogHandlers { catalog: &self.catalog, scope: confined.as_ref() };
         let invocation = Invocation {
             handlers: Some(&handlers),
@@ -354,6 +364,8 @@ struct Chosen<'r> {
     found: Found,
     /// Who is to blame if it is killed. For a message that is the sender, who chooses the receivers.
     user: &'r [u8],
+    /// Set if a live query wants to know what the call reads.
+    reads: Option<RefCell<Reads>>,
 }
 
 impl Chosen<'_> {

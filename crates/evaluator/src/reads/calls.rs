@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use cirrus_engine::transactions::Isolation;
 use cirrus_engine::{Scope, ShardHead, Transaction};
-use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::internal::v1::{CallWithReads, Query, query_result};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{CallRequest, CallResponse, ReadConsistency};
+use cirrus_proto::v1::{CallRequest, ReadConsistency};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Shard, SnapshotView, Stopped, is_final};
 use tokio::time::Instant;
@@ -50,14 +50,15 @@ impl ReadCalls {
         &self,
         shard: &Shard,
         request: CallRequest,
-        caller: Option<Caller>,
+        query: &Query,
         time: ReadTime,
         deadline: Instant,
-    ) -> Result<Timed<Result<CallResponse, Failure>>, Failure> {
+    ) -> Result<Timed<Result<query_result::Kind, Failure>>, Failure> {
         self.context.governor.admit_arriving(&self.context.catalog, shard, &request)?;
         let (shard_id, limits) = (shard.id(), self.context.limits);
         let (clock, shares) = (shard.clock().clone(), self.context.shares.clone());
         let (key, catalog) = (request.key.clone(), self.context.catalog.clone());
+        let (caller, reports_reads) = (query.caller.clone(), query.reports_reads);
         let is_stale = request.consistency() == ReadConsistency::Stale;
         let read = move |Reader { runner, sql }: &mut Reader, view: &SnapshotView<'_>| {
             runner.serve(shard_id);
@@ -73,8 +74,11 @@ impl ReadCalls {
             let mut transaction = Transaction::isolated(&isolation, head, &limits);
             let claim = Claim::of_caller(caller.as_ref(), routing_key(&request.key));
             shares.check_debt(claim)?;
-            let answer = match shares.measure(claim, || runner.read(&request, &mut transaction, sql)) {
-                Ok(response) => Ok(response),
+            let answer = match shares.measure(claim, || runner.read(&request, reports_reads, &mut transaction, sql)) {
+                Ok((response, None)) => Ok(query_result::Kind::Call(response)),
+                Ok((response, reads)) => {
+                    Ok(query_result::Kind::CallWithReads(CallWithReads { response: Some(response), reads }))
+                }
                 Err(Stopped::Failed(failure)) => Err(failure),
                 Err(Stopped::NeedsOwnThread | Stopped::Yielded) => {
                     Err(Failure::internal("a read-only call gave up its own thread"))

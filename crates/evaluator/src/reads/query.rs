@@ -87,8 +87,8 @@ impl Reader {
         match describe_query(query).source {
             Source::Procedure(request) if shard.id() != CATALOG_SHARD => {
                 let Timed { answer, relies_on_clock } =
-                    Box::pin(self.calls.run(shard, request.clone(), query.caller.clone(), time, deadline)).await?;
-                let answer = answer.map(|response| QueryResult { kind: Some(query_result::Kind::Call(response)) });
+                    Box::pin(self.calls.run(shard, request.clone(), query, time, deadline)).await?;
+                let answer = answer.map(|kind| QueryResult { kind: Some(kind) });
                 Ok(Timed { answer, relies_on_clock })
             }
             Source::Databases if shard.id() != CATALOG_SHARD => {
