@@ -19,6 +19,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "cirrus/v1/cluster.proto",
         "cirrus/v1/sql.proto",
         "cirrus/v1/changes.proto",
+        "cirrus/v1/live.proto",
         "cirrus/v1/history.proto",
         "cirrus/v1/backups.proto",
         "cirrus/v1/access.proto",
@@ -34,8 +35,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ];
     let descriptors = protox::compile(files, [&root])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    // Reflection only offers the public API, which consists of the first ten files.
-    let public = protox::compile(&files[..10], [&root])?;
+    // Reflection only offers the public API, which consists of the first eleven files.
+    let public = protox::compile(&files[..11], [&root])?;
     std::fs::write(out.join("cirrus_v1.bin"), public.encode_to_vec())?;
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
     std::fs::write(out.join("request_shapes.rs"), request_shapes::generate(&pool)?)?;

@@ -111,7 +111,8 @@ impl Authorizer {
         self.rights().check(caller, |check| check(action, resource))
     }
 
-    async fn learn_rights(&self, caller: &Caller) -> Result<(), Failure> {
+    /// Waits until this node has all changes of rights that have been acknowledged.
+    pub(crate) async fn learn_rights(&self, caller: &Caller) -> Result<(), Failure> {
         if self.is_checked(caller) {
             self.records.learn_rights(Instant::now() + LEARN_TIMEOUT).await?;
         }

@@ -24,6 +24,8 @@ pub(crate) struct Capacity {
     pub(crate) audit_subscribers: Admission,
     /// Counts kibibytes.
     pub(crate) converted_answers: Admission,
+    /// Counts kibibytes.
+    pub(crate) live_results: Admission,
 }
 
 impl Capacity {
@@ -44,6 +46,7 @@ impl Capacity {
             log_subscribers: Admission::new("log followers", settings.log_subscribers),
             audit_subscribers: Admission::new("audit followers", AUDIT_SUBSCRIBERS_MAX),
             converted_answers: Admission::new("KiB of converted answers", settings.answer_bytes.div_ceil(1024)),
+            live_results: Admission::new("KiB of live queries and their results", settings.answer_bytes.div_ceil(1024)),
         }
     }
 

@@ -18,6 +18,7 @@ use crate::authorization::{Authorizer, Need};
 use crate::capacity::Capacity;
 use crate::context::{Deadlines, RequestContext, RequestHead};
 use crate::forwarder::Forwarder;
+use crate::live::LiveQueries;
 use crate::memory::bodies::Bodies;
 use crate::metering::Meter;
 use crate::operations::{self, Operation};
@@ -46,6 +47,7 @@ pub struct Frontend {
     pub(crate) scans: Scans,
     pub(crate) pipelines: Pipelines,
     pub(crate) watchers: Watchers,
+    pub(crate) live_queries: LiveQueries,
     pub(crate) database_streams: DatabaseStreams,
     pub(crate) stopping: Stopping,
     bodies: Arc<Bodies>,
@@ -75,6 +77,12 @@ impl Frontend {
                 evaluators,
                 authorizer.clone(),
                 deadlines.longest,
+                stopping.clone(),
+            ),
+            live_queries: LiveQueries::new(
+                (cluster, &shards, node.changes()),
+                authorizer.clone(),
+                (capacity.watchers.clone(), capacity.live_results.clone()),
                 stopping.clone(),
             ),
             scans: Scans::new(&shards),

@@ -16,6 +16,7 @@
 //! | `admission`, `capacity`, `memory` | limit what callers hold: running requests, arriving bodies, unread answers |
 //! | `shards` | validates, authorizes and routes commands and queries; the shard's leader charges them |
 //! | `metering` | charges work that no shard does, such as reads of the past |
+//! | `live` | queries whose results stay current |
 //! | `pipeline`, `scan`, `streams` | ordered streams of requests, scans over all shards, and the other long requests |
 //!
 //! Invariants:
@@ -37,6 +38,7 @@ mod capacity;
 mod context;
 mod forwarder;
 mod frontend;
+mod live;
 mod memory;
 mod metering;
 mod observation;

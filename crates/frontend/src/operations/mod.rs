@@ -112,6 +112,7 @@ mod backups;
 mod cluster;
 mod history;
 pub(crate) mod key_value;
+mod live;
 mod procedures;
 mod security;
 pub(crate) mod sql;
@@ -124,6 +125,7 @@ pub(crate) fn methods() -> impl Iterator<Item = &'static Method> {
         cluster::METHODS,
         history::METHODS,
         key_value::METHODS,
+        live::METHODS,
         procedures::METHODS,
         security::METHODS,
         sql::METHODS,

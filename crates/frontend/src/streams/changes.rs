@@ -85,6 +85,15 @@ impl Reader {
     }
 }
 
+/// Reads a subscription at a meter's cost. Each message comes with the time after which the next one is due.
+pub(crate) fn metered(subscription: Subscription, meter: Meter) -> Messages<(FollowResponse, Duration)> {
+    let reader = Reader { subscription, meter, uncounted_cpu: Duration::ZERO };
+    let next = |mut reader: Reader| async move {
+        Ok(reader.next().await?.map(|message| ((message, reader.subscription.progress_interval()), reader)))
+    };
+    stream::try_unfold(reader, next).boxed()
+}
+
 /// What a caller watches.
 struct Watched {
     authorizer: Authorizer,
@@ -193,11 +202,7 @@ impl Watchers {
         let late = |_| Failure::new(Reason::DeadlineExceeded, "the stream's beginning was not found in time");
         let subscription = opening.await.map_err(late)??;
         let due_after = subscription.progress_interval();
-        let reader = Reader { subscription, meter: meter.clone(), uncounted_cpu: Duration::ZERO };
-        let messages = stream::try_unfold(reader, |mut reader| async move {
-            Ok(reader.next().await?.map(|message| ((message, reader.subscription.progress_interval()), reader)))
-        })
-        .boxed();
+        let messages = metered(subscription, meter.clone());
         let open = Open {
             messages,
             due_after,

@@ -1,0 +1,377 @@
+//! Runs one live query for all who have subscribed to it, whenever something that it has read changes.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::{CallWithReads, Caller, ReadSet, query_result};
+use cirrus_proto::v1::subscribe_response::Outcome;
+use cirrus_proto::v1::{CallResponse, SubscribeResponse};
+use cirrus_proto::{Advice, Failure, Reason};
+use futures::FutureExt as _;
+use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
+use tokio::sync::{Notify, watch};
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+
+use super::catalog_watch::CatalogWatch;
+use super::definition::Definition;
+use super::dependencies::Dependencies;
+use super::subscriber::ended;
+use super::{Services, weight};
+use crate::admission::Permit;
+use crate::context::RequestContext;
+use crate::metering::Meter;
+use crate::shards::mismatched_reply;
+
+/// The shortest pause after a run. The changes during a run and its pause cause one further run together.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+/// A slower run is followed by a pause as long as itself, up to this.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// The first pause before a run that no change has caused. It doubles, up to one of the next two.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// After a failure that a failover may end, and while the reads do not settle.
+const SHORT_BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// After a run that has exceeded a limit, or was refused by one.
+const LONG_BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// Subscribers learn of a temporary failure only once it has lasted this long.
+const FAILING_MAX: Duration = Duration::from_secs(3);
+const DIGEST_BYTES: usize = 16;
+
+/// The outcome of a run.
+pub(super) struct Published {
+    /// The number of that run, counted from 1.
+    pub(super) run: u64,
+    pub(super) message: SubscribeResponse,
+    _memory: Option<Permit>,
+}
+
+/// What a runner and its subscribers share.
+pub(super) struct Shared {
+    pub(super) definition: Definition,
+    pub(super) outcome: watch::Sender<Option<Arc<Published>>>,
+    /// The runs are made in the name of the first one.
+    subscribers: Mutex<VecDeque<Arc<RequestContext>>>,
+    runs_begun: AtomicU64,
+    joined: Notify,
+    _memory: Permit,
+}
+
+/// The runners of a node, by their definitions' keys.
+#[derive(Default)]
+pub(super) struct Runners(Mutex<BTreeMap<Arc<[u8]>, Weak<Handle>>>);
+
+/// Keeps a runner going.
+struct Handle {
+    shared: Arc<Shared>,
+    task: AbortHandle,
+    runners: Arc<Runners>,
+    key: Arc<[u8]>,
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.task.abort();
+        let mut runners = self.runners.0.lock();
+        if runners.get(&self.key).is_some_and(|handle| handle.strong_count() == 0) {
+            runners.remove(&self.key);
+        }
+    }
+}
+
+/// One subscriber's part in a runner.
+pub(super) struct Membership {
+    handle: Arc<Handle>,
+    context: Arc<RequestContext>,
+    /// The number of runs that had begun when it joined.
+    pub(super) runs_before: u64,
+}
+
+impl Membership {
+    pub(super) fn shared(&self) -> &Shared {
+        &self.handle.shared
+    }
+
+    pub(super) fn caller(&self) -> &Caller {
+        &self.context.caller
+    }
+}
+
+impl Drop for Membership {
+    fn drop(&mut self) {
+        self.handle.shared.subscribers.lock().retain(|context| !Arc::ptr_eq(context, &self.context));
+    }
+}
+
+impl Runners {
+    /// Joins the runner of an equal query, or starts one. Either way, a new run follows.
+    pub(super) fn join(
+        self: &Arc<Self>,
+        services: &Arc<Services>,
+        definition: Definition,
+        context: &RequestContext,
+    ) -> Result<Membership, Failure> {
+        let key: Arc<[u8]> = definition.key().into();
+        let context =
+            Arc::new(RequestContext { origin: None, holds_permit: false, is_forwarded: false, ..context.clone() });
+        // Declared before the guard, since dropping the last handle takes the lock.
+        let found;
+        let mut runners = self.0.lock();
+        found = runners.get(&key).and_then(Weak::upgrade);
+        let has_ended =
+            |handle: &Handle| handle.shared.outcome.borrow().as_ref().is_some_and(|last| last.message.has_ended);
+        if let Some(handle) = found.as_ref().filter(|handle| !has_ended(handle)) {
+            handle.shared.subscribers.lock().push_back(context.clone());
+            let runs_before = handle.shared.runs_begun.load(SeqCst);
+            handle.shared.joined.notify_one();
+            return Ok(Membership { handle: handle.clone(), context, runs_before });
+        }
+        let shared = Arc::new(Shared {
+            definition,
+            outcome: watch::Sender::new(None),
+            subscribers: Mutex::new([context.clone()].into()),
+            runs_begun: AtomicU64::new(0),
+            joined: Notify::new(),
+            _memory: services.memory.admit_weighted(context.share, (2 * key.len()).div_ceil(1024))?,
+        });
+        let runner = Runner {
+            meter: Meter::new(services.shards.evaluators(), &Caller::default(), shared.definition.user()),
+            dependencies: Dependencies::new(shared.definition.expected_reads()),
+            services: services.clone(),
+            shared: shared.clone(),
+            catalog: CatalogWatch::default(),
+        };
+        let task = tokio::spawn(runner.serve()).abort_handle();
+        let handle = Arc::new(Handle { shared, task, runners: self.clone(), key: key.clone() });
+        runners.insert(key, Arc::downgrade(&handle));
+        Ok(Membership { handle, context, runs_before: 0 })
+    }
+}
+
+struct Runner {
+    services: Arc<Services>,
+    shared: Arc<Shared>,
+    dependencies: Dependencies,
+    /// The query's user pays for the feeds.
+    meter: Meter,
+    catalog: CatalogWatch,
+}
+
+/// When a query that has an outcome runs again.
+enum Next {
+    AfterChange,
+    /// It has read something without a feed, so a change may have been missed.
+    Unsettled,
+    /// Its failure may pass without a change, or has hidden what it reads.
+    Retry,
+}
+
+/// Why a run has no outcome.
+enum Interrupted {
+    Temporary(Failure),
+    Final(Failure),
+}
+
+impl Runner {
+    async fn serve(mut self) {
+        // The runs in a row that did not end with `Next::AfterChange`.
+        let (mut failing_since, mut attempts) = (None, 0);
+        let Runner { catalog, services, shared, dependencies, .. } = &mut self;
+        catalog.reset(services, shared.definition.call(), dependencies.databases());
+        loop {
+            let began = Instant::now();
+            self.dependencies.skip_arrived();
+            let _ = self.shared.joined.notified().now_or_never();
+            let run = self.shared.runs_begun.fetch_add(1, SeqCst) + 1;
+            let Some(context) = self.allowed_subscriber() else {
+                // This makes all subscribers check their rights.
+                self.shared.outcome.send_modify(|_| {});
+                let _ = tokio::time::timeout(SHORT_BACKOFF_MAX, self.shared.joined.notified()).await;
+                continue;
+            };
+            let backoff = (RETRY_PAUSE * (1 << attempts.min(10))).mul_f32(rand::random_range(0.5..=1.0));
+            attempts += 1;
+            // Boxed, since each idle query would otherwise keep the memory for this future.
+            match Box::pin(self.run(run, &context)).await {
+                Ok(next) => {
+                    failing_since = None;
+                    let pause_until = Instant::now() + began.elapsed().clamp(PAUSE_MIN, PAUSE_MAX);
+                    let patience = match next {
+                        Next::AfterChange => None,
+                        Next::Unsettled if attempts == 1 => Some(Duration::ZERO),
+                        Next::Unsettled => Some(backoff.min(SHORT_BACKOFF_MAX)),
+                        Next::Retry => Some(backoff.clamp(SHORT_BACKOFF_MAX, LONG_BACKOFF_MAX)),
+                    };
+                    if let Some(patience) = patience {
+                        let _ = tokio::time::timeout(patience, self.wait_for_change()).await;
+                    } else {
+                        attempts = 0;
+                        self.wait_for_change().await;
+                    }
+                    tokio::time::sleep_until(pause_until).await;
+                }
+                Err(Interrupted::Final(failure)) => return self.publish(run, ended(failure), None),
+                Err(Interrupted::Temporary(failure)) => {
+                    // The failure may be this caller's alone.
+                    self.put_last(|other| other.share == context.share);
+                    let is_limit = matches!(
+                        failure.reason,
+                        Reason::QuotaExceeded | Reason::ShareExceeded | Reason::TooManyRequests
+                    );
+                    let pause = backoff.min(if is_limit { LONG_BACKOFF_MAX } else { SHORT_BACKOFF_MAX });
+                    let pause = pause.max(failure.retry_after.unwrap_or_default().min(FAILING_MAX));
+                    if failure.advice() != Advice::FixRequest
+                        && failing_since.get_or_insert(began).elapsed() >= FAILING_MAX
+                    {
+                        self.publish(run, with_digest(Outcome::Failure(failure.into())), None);
+                    }
+                    tokio::time::sleep(pause).await;
+                }
+            }
+        }
+    }
+
+    fn check_right(&self, caller: &Caller) -> Result<(), Failure> {
+        let rights = self.services.authorizer.rights();
+        rights.check_quietly(&rights.policy(), caller, |check| self.shared.definition.needs(check))
+    }
+
+    /// Returns the first subscriber who still has the right. Another one only leaves when its client reads on, which may be never.
+    fn allowed_subscriber(&self) -> Option<Arc<RequestContext>> {
+        let mut subscribers = self.shared.subscribers.lock();
+        let place = subscribers.iter().position(|context| self.check_right(&context.caller).is_ok())?;
+        subscribers.rotate_left(place);
+        subscribers.front().cloned()
+    }
+
+    fn put_last(&self, is_meant: impl Fn(&RequestContext) -> bool) {
+        self.shared.subscribers.lock().make_contiguous().sort_by_key(|context| is_meant(context));
+    }
+
+    async fn wait_for_change(&mut self) {
+        loop {
+            let has_changed = tokio::select! {
+                () = self.shared.joined.notified() => true,
+                has_changed = self.dependencies.next() => has_changed,
+            };
+            if has_changed
+                || self.catalog.has_changed(
+                    &self.services,
+                    self.shared.definition.call(),
+                    self.dependencies.databases(),
+                )
+            {
+                return;
+            }
+        }
+    }
+
+    /// Runs the query, and publishes its outcome.
+    async fn run(&mut self, run: u64, context: &RequestContext) -> Result<Next, Interrupted> {
+        let deadline = Instant::now() + self.services.shards.deadlines().default;
+        let opening =
+            tokio::time::timeout_at(deadline, self.dependencies.open(&self.services, &self.meter, context.share));
+        match opening
+            .await
+            .unwrap_or_else(|_| Err(Failure::new(Reason::DeadlineExceeded, "the feed did not open in time")))
+        {
+            Ok(()) => {}
+            Err(failure) if matches!(failure.reason, Reason::ResultTooLarge | Reason::InvalidField) => {
+                return Err(Interrupted::Final(failure));
+            }
+            Err(failure) => return Err(Interrupted::Temporary(failure)),
+        }
+        metrics::counter!("cirrus_live_query_runs_total").increment(1);
+        let (outcome, is_settled) = match self.read(&RequestContext { deadline, ..context.clone() }).await {
+            Ok(query_result::Kind::SqlQuery(response)) => (Outcome::Sql(response), true),
+            Ok(query_result::Kind::CallWithReads(CallWithReads { response: Some(response), reads })) => {
+                (outcome_of(response), self.depend_on(reads.unwrap_or_default()))
+            }
+            Ok(_) => return Err(Interrupted::Final(mismatched_reply())),
+            Err(failure) => (self.outcome_of_failure(failure, context).await?, true),
+        };
+        let next = match &outcome {
+            Outcome::Failure(failure) => after_failure(failure.clone().into())?,
+            _ => None,
+        };
+        let message = self.meter.measure(|| with_digest(outcome));
+        // The last outcome makes room first.
+        self.shared.outcome.send_if_modified(|last| {
+            *last = None;
+            false
+        });
+        let memory =
+            self.services.memory.admit_weighted(context.share, weight(&message)).map_err(Interrupted::Temporary)?;
+        self.publish(run, message, Some(memory));
+        Ok(next.unwrap_or(if is_settled { Next::AfterChange } else { Next::Unsettled }))
+    }
+
+    /// Takes what a call has read. Returns whether all of it had a feed.
+    fn depend_on(&mut self, reads: ReadSet) -> bool {
+        let before = self.dependencies.databases().to_vec();
+        let is_settled = self.dependencies.replace(reads, self.services.cluster.sql_limits());
+        if self.dependencies.databases() != before {
+            self.catalog.reset(&self.services, self.shared.definition.call(), self.dependencies.databases());
+        }
+        is_settled
+    }
+
+    async fn read(&mut self, context: &RequestContext) -> Result<query_result::Kind, Failure> {
+        let (query, shard_id) = self.shared.definition.routed(&context.caller, &self.services.shards)?;
+        self.services.shards.read(context, shard_id, &query).await?.value.kind.ok_or_else(mismatched_reply)
+    }
+
+    /// A failure is an outcome if another state of the data, or another version of the library, may end it.
+    async fn outcome_of_failure(&mut self, failure: Failure, context: &RequestContext) -> Result<Outcome, Interrupted> {
+        match failure.reason {
+            Reason::Unauthenticated | Reason::PermissionDenied => {
+                let authorizer = &self.services.authorizer;
+                authorizer.learn_rights(&context.caller).await.map_err(Interrupted::Temporary)?;
+                match self.check_right(&context.caller) {
+                    Ok(()) => Err(Interrupted::Final(failure)),
+                    Err(_) => Err(Interrupted::Temporary(failure)),
+                }
+            }
+            Reason::InvalidField | Reason::NotReadOnly | Reason::SqlReadOnly | Reason::SqlNotAllowed => {
+                Err(Interrupted::Final(failure))
+            }
+            _ if failure.advice() == Advice::FixRequest => Ok(Outcome::Failure(failure.into())),
+            _ => Err(Interrupted::Temporary(failure)),
+        }
+    }
+
+    fn publish(&self, run: u64, message: SubscribeResponse, _memory: Option<Permit>) {
+        self.shared.outcome.send_replace(Some(Arc::new(Published { run, message, _memory })));
+    }
+}
+
+/// Leaves out what differs from run to run.
+fn outcome_of(CallResponse { result, value, failure, .. }: CallResponse) -> Outcome {
+    failure.map_or_else(|| Outcome::Call(CallResponse { result, value, ..CallResponse::default() }), Outcome::Failure)
+}
+
+/// Returns what follows from a failure that does not simply depend on the data that was read.
+fn after_failure(failure: Failure) -> Result<Option<Next>, Interrupted> {
+    match failure.reason {
+        // An operator has stopped it, or it has not run at all.
+        Reason::CallKilled | Reason::SqlKilled | Reason::TransactionTooLarge => Err(Interrupted::Final(failure)),
+        Reason::CallTimeout | Reason::SqlTimeout | Reason::SchemaUpgradeFailed => Ok(Some(Next::Retry)),
+        _ => Ok(None),
+    }
+}
+
+fn with_digest(outcome: Outcome) -> SubscribeResponse {
+    let mut encoded = Vec::new();
+    match &outcome {
+        // The metadata has no fixed order.
+        Outcome::Failure(failure) => {
+            encoded.extend([&failure.reason, &failure.message].into_iter().flat_map(|text| text.bytes()))
+        }
+        other => other.encode(&mut encoded),
+    }
+    let digest = Bytes::copy_from_slice(&Sha256::digest(encoded)[..DIGEST_BYTES]);
+    SubscribeResponse { outcome: Some(outcome), digest, ..SubscribeResponse::default() }
+}

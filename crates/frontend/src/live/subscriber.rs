@@ -1,0 +1,103 @@
+//! Passes a runner's outcomes on to one client, for as long as the client has the right to them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cirrus_proto::v1::SubscribeResponse;
+use cirrus_proto::v1::subscribe_response::Outcome;
+use cirrus_proto::{Advice, Failure};
+use futures::stream::{self, BoxStream, StreamExt as _};
+use prost::Message as _;
+use tokio::sync::watch;
+
+use super::Services;
+use super::runner::{Membership, Published};
+use crate::admission::Permit;
+use crate::metering::Meter;
+
+/// No digest is longer.
+const DIGEST_BYTES_MAX: usize = 64;
+
+/// One query on one stream.
+pub(super) struct Subscriber {
+    services: Arc<Services>,
+    membership: Membership,
+    outcomes: watch::Receiver<Option<Arc<Published>>>,
+    index: u32,
+    /// Of the outcome that the client has.
+    digest: Bytes,
+    has_answered: bool,
+    _permit: Permit,
+}
+
+/// Returns the last message of a query.
+pub(super) fn ended(failure: Failure) -> SubscribeResponse {
+    SubscribeResponse {
+        outcome: Some(Outcome::Failure(failure.into())),
+        has_ended: true,
+        ..SubscribeResponse::default()
+    }
+}
+
+impl Subscriber {
+    pub(super) fn new(
+        services: &Arc<Services>,
+        membership: Membership,
+        (index, known_digest): (u32, &[u8]),
+        _permit: Permit,
+    ) -> Subscriber {
+        let digest = Bytes::copy_from_slice(&known_digest[..known_digest.len().min(DIGEST_BYTES_MAX)]);
+        let outcomes = membership.shared().outcome.subscribe();
+        Subscriber { services: services.clone(), membership, outcomes, index, digest, has_answered: false, _permit }
+    }
+
+    pub(super) fn into_stream(self) -> BoxStream<'static, SubscribeResponse> {
+        let next = async |subscriber: Option<Subscriber>| {
+            let mut subscriber = subscriber?;
+            let message = SubscribeResponse { index: subscriber.index, ..subscriber.next().await };
+            let rest = (!message.has_ended).then_some(subscriber);
+            Some((message, rest))
+        };
+        stream::unfold(Some(self), next).boxed()
+    }
+
+    async fn next(&mut self) -> SubscribeResponse {
+        loop {
+            let published = self.outcomes.borrow_and_update().clone();
+            let (rights, caller) = (self.services.authorizer.rights(), self.membership.caller());
+            let definition = &self.membership.shared().definition;
+            match rights.check_quietly(&rights.policy(), caller, |check| definition.needs(check)) {
+                Ok(()) => {
+                    if let Some(message) = published.and_then(|published| self.take(&published)) {
+                        return message;
+                    }
+                }
+                Err(failure) if failure.advice() == Advice::FixRequest => return ended(failure),
+                // The node has no current roles at the moment.
+                Err(_) => drop(published),
+            }
+            // A token may also expire while nothing changes.
+            let _ = tokio::time::timeout(self.services.idle_interval(), self.outcomes.changed()).await;
+        }
+    }
+
+    /// Returns the message for an outcome, unless that is too old or nothing new.
+    fn take(&mut self, Published { run, message, .. }: &Published) -> Option<SubscribeResponse> {
+        if message.has_ended {
+            return Some(message.clone());
+        }
+        let is_known = message.digest == self.digest;
+        if *run <= self.membership.runs_before || is_known && self.has_answered {
+            return None;
+        }
+        (self.digest, self.has_answered) = (message.digest.clone(), true);
+        if is_known {
+            let (outcome, digest) = (Some(Outcome::Unchanged(true)), self.digest.clone());
+            return Some(SubscribeResponse { outcome, digest, ..SubscribeResponse::default() });
+        }
+        let user = self.membership.shared().definition.user();
+        Meter::new(self.services.shards.evaluators(), self.membership.caller(), user)
+            .charge_answer(message.encoded_len());
+        Some(message.clone())
+    }
+}

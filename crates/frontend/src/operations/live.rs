@@ -1,0 +1,10 @@
+//! Queries whose results stay current.
+
+use cirrus_proto::v1;
+
+use crate::authorization::Need;
+
+operations! {
+    "Live/Subscribe": v1::SubscribeRequest => stream v1::SubscribeResponse, Need::Data,
+        |front, context, request| front.live_queries.subscribe(context, request).await;
+}
