@@ -77,6 +77,9 @@ pub struct ServerConfig {
     /// web page that uses any other name cannot access the node.
     #[serde(deserialize_with = "list_or_commas")]
     pub http_hosts: Vec<String>,
+    /// The origins of web pages on other servers that may call this node, such as "https://app.example".
+    #[serde(deserialize_with = "list_or_commas")]
+    pub http_origins: Vec<String>,
     /// The directory for the Raft log, the shards' state and the node's identity.
     pub data_dir: PathBuf,
     /// gRPC addresses of the cluster's nodes. This node's own address may be in the list. If this node has no data, it joins the cluster of
@@ -141,6 +144,7 @@ impl Default for ServerConfig {
             advertise: None,
             http_advertise: None,
             http_hosts: Vec::new(),
+            http_origins: Vec::new(),
             data_dir: PathBuf::from("./cirrus-data"),
             join: Vec::new(),
             expect: 0,

@@ -23,7 +23,7 @@ use crate::lifecycle::{certificate, readiness, supervisor};
 use crate::listener::{ConnectionTable, Connections, Protocol, Timeouts};
 use crate::telemetry::traces::Traces;
 use crate::telemetry::{logging, metrics};
-use crate::{peers, sphivedb};
+use crate::{grpc, peers, sphivedb};
 
 /// Maximum number of connections from probes, metrics scrapers and clients without gRPC.
 const HTTP_CONNECTIONS_MAX: usize = 1024;
@@ -66,8 +66,13 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Re
     let table = |name, protocol, most| ConnectionTable::new(name, protocol, most, timeouts, Arc::clone(&answers));
     let http_connections = Connections::new(http_listener, table("http", Protocol::Http1, HTTP_CONNECTIONS_MAX));
     let gateway = Arc::new(Gateway::new(HttpHosts::of(&config), HTTP_REQUESTS_MAX));
+    let for_pages = http::api::router(gateway.clone()).merge(grpc::web::router(gateway.clone()));
+    let for_pages = match &config.http_origins[..] {
+        [] => for_pages,
+        origins => for_pages.route_layer(http::cors::layer(origins)),
+    };
     let router = http::probes::router(stop.state.subscribe(), recorder.clone())
-        .merge(http::api::router(gateway.clone()))
+        .merge(for_pages)
         .merge(sphivedb::router(gateway.clone(), config.sql.http_body_bytes));
     background.spawn(http::serve(http_connections, tls.clone(), http_address, router));
 
@@ -114,7 +119,8 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Re
 
 /// Returns the method and the path of every route of the HTTP listener, from the tables from which its router is built.
 pub fn http_routes() -> Vec<(&'static str, &'static str)> {
-    [http::probes::routes().list(), http::api::routes().list(), sphivedb::routes().list()].concat()
+    [http::probes::routes().list(), http::api::routes().list(), grpc::web::routes().list(), sphivedb::routes().list()]
+        .concat()
 }
 
 async fn listen(address: &str) -> Result<(TcpListener, SocketAddr), ServeError> {

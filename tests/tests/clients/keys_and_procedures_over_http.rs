@@ -166,7 +166,7 @@ async fn the_description_lists_what_the_node_serves() -> TestResult {
     let mut operations = 0;
     for (path, methods) in description["paths"].as_object().unwrap() {
         for method in methods.as_object().unwrap().keys().filter(|name| *name != "parameters") {
-            let path = path.replace("{key}", "a").replace("{procedure}", "a.b");
+            let path = path.replace("{key}", "a").replace("{procedure}", "a.b").replace("{user}/{dbname}", "a/b");
             // A valid watch would never end.
             let path = path.replace("/watch", "/watch?position=none");
             let answer = api.send(&method.to_uppercase(), &path, &[], b"").await?;
@@ -175,7 +175,7 @@ async fn the_description_lists_what_the_node_serves() -> TestResult {
             operations += 1;
         }
     }
-    assert_eq!(operations, 9, "the description has lost an operation");
+    assert_eq!(operations, 14, "the description has lost an operation");
     Ok(())
 }
 

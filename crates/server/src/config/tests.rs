@@ -104,6 +104,8 @@ fn a_mistake_is_told_with_its_key() {
         ("listen = \"7100\"", &[], &["listen", "host:port"]),
         ("listen = \"0.0.0.0:7100\"", &[], &["advertise", "0.0.0.0"]),
         ("http_hosts = [\"db.example:80\"]", &[], &["http_hosts", "db.example:80", "port"]),
+        ("http_origins = [\"https://app.example/\"]", &[], &["http_origins", "https://app.example/", "path"]),
+        ("http_origins = [\"*\"]", &[], &["http_origins", "*"]),
         ("shards = 0", &[], &["shards"]),
         ("join = [\"a:7100\"]", &[], &["node_id", "must be set"]),
         ("node_id = 1\nexpect = 3\njoin = [\"a:7100\"]", &[], &["expect", "3 nodes", "join names 1"]),

@@ -79,6 +79,23 @@ fn addresses(config: &ServerConfig) -> Result<(), ConfigError> {
         let problem = format!("{host:?} is not the name of a host; leave out the port");
         require(!host.contains([':', '/']), "http_hosts", problem)?;
     }
+    for origin in &config.http_origins {
+        let is_host = |host: &str| {
+            !host.is_empty()
+                && host
+                    .bytes()
+                    .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_' | b':' | b'[' | b']'))
+        };
+        let is_exact = |(scheme, host): (&str, &str)| {
+            is_host(scheme)
+                && is_host(host)
+                && !matches!((scheme, host.rsplit(':').next()), ("http", Some("80")) | ("https", Some("443")))
+        };
+        let problem = format!(
+            "{origin:?} is no origin such as https://app.example: in lower case, without *, a path or a default port"
+        );
+        require(origin.split_once("://").is_some_and(is_exact), "http_origins", problem)?;
+    }
     match &config.advertise {
         Some(address) => reachable("advertise", address)?,
         None if is_unspecified(listen_host) => {

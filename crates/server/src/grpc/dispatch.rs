@@ -19,7 +19,7 @@ use tonic_health::server::{HealthReporter, HealthService};
 use tower_service::Service as _;
 
 use super::answer::{Answer, AnswerBody};
-use super::methods::{self, Call, Method, Pending};
+use super::methods::{self, Call, CallBody, Method, Pending};
 use super::timeout;
 use super::whole_messages::{Expected, RequestBody};
 use crate::listener::{HeaderCredentials, RequestInfo};
@@ -156,7 +156,7 @@ impl Dispatcher {
         };
         let body = RequestBody::new(request.into_body(), self.frontend.bodies().clone(), share, method.expected);
         let (frontend, message_bytes_max) = (self.frontend.clone(), method.message_bytes_max);
-        Ok((method.serve)(Call { frontend, head, body, message_bytes_max }))
+        Ok((method.serve)(Call { frontend, head, body: CallBody::Arriving(body), message_bytes_max }))
     }
 
     /// Passes a request to tonic's router, which also refuses unknown methods. Without a share, it comes from another node.
@@ -183,7 +183,7 @@ impl Dispatcher {
 }
 
 /// Refuses compressed requests, as "gRPC Compression" demands of a server that does not know the algorithm.
-fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
+pub(super) fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
     let Some(encoding) = headers.get(ENCODING).filter(|encoding| *encoding != "identity") else { return Ok(()) };
     let mut status = Status::unimplemented(format!("grpc-encoding: {encoding:?} is not supported, only \"identity\""));
     status.metadata_mut().insert("grpc-accept-encoding", MetadataValue::from_static("identity"));

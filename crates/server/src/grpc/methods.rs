@@ -26,8 +26,16 @@ const SECURITY_MESSAGE_BYTES_MAX: usize = 256 * 1024;
 pub(super) struct Call {
     pub(super) frontend: Arc<Frontend>,
     pub(super) head: RequestHead,
-    pub(super) body: RequestBody,
+    pub(super) body: CallBody,
     pub(super) message_bytes_max: usize,
+}
+
+// There is one for each request, and boxing the body would cost an allocation.
+#[allow(clippy::large_enum_variant)]
+pub(super) enum CallBody {
+    Arriving(RequestBody),
+    /// From gRPC-Web.
+    Whole(bytes::Bytes),
 }
 
 pub(super) type Pending = BoxFuture<'static, Result<Answer, Status>>;
@@ -69,6 +77,7 @@ pub(super) fn all() -> HashMap<String, Method> {
         streaming:
             ScanRequest, WatchRequest, FollowRequest, FollowLogsRequest, SqlQueryStreamRequest, SqlExportRequest,
             SqlMigrateDatabasesRequest, VerifyRequest, RestoreUsersRequest, RestoreRequest, FollowAuditRequest,
+            SubscribeRequest,
     };
     let uploading = [method::<Pipeline>(Expected::Stream, pipeline), method::<Import>(Expected::Stream, import)];
     unary.into_iter().chain(streaming).chain(uploading).collect()
@@ -108,27 +117,33 @@ where
 }
 
 fn pipeline(Call { frontend, head, body, message_bytes_max }: Call) -> Pending {
-    Box::pin(async move { answer::stream(frontend.serve(head, Pipeline(messages(body, message_bytes_max))).await?) })
+    Box::pin(async move { answer::stream(frontend.serve(head, Pipeline(messages(body, message_bytes_max)?)).await?) })
 }
 
 fn import(Call { frontend, head, body, message_bytes_max }: Call) -> Pending {
-    Box::pin(async move { answer::message(frontend.serve(head, Import(messages(body, message_bytes_max))).await?) })
+    Box::pin(async move { answer::message(frontend.serve(head, Import(messages(body, message_bytes_max)?)).await?) })
 }
 
-async fn only_message(body: &mut RequestBody, bytes_max: usize) -> Result<bytes::Bytes, Status> {
+async fn only_message(body: &mut CallBody, bytes_max: usize) -> Result<bytes::Bytes, Status> {
     let mut message = OneMessage::new(bytes_max);
-    while let Some(frame) = body.frame().await {
-        frame?.data_ref().map_or(Ok(()), |part| message.push(part))?;
+    match body {
+        CallBody::Arriving(body) => {
+            while let Some(frame) = body.frame().await {
+                frame?.data_ref().map_or(Ok(()), |part| message.push(part))?;
+            }
+        }
+        CallBody::Whole(body) => message.push(body)?,
     }
     message.finish()
 }
 
-fn messages<M: Message + Default + Shaped + 'static>(body: RequestBody, bytes_max: usize) -> Messages<M> {
+fn messages<M: Message + Default + Shaped + 'static>(body: CallBody, bytes_max: usize) -> Result<Messages<M>, Status> {
+    let CallBody::Arriving(body) = body else { return Err(Status::unimplemented("a stream of requests needs HTTP/2")) };
     let broken = |status: Status| {
         Failure::from_status(&status)
             .unwrap_or_else(|| Failure::invalid_field("request", format!("the stream broke: {}", status.message())))
     };
-    Box::pin(Streaming::new_request(CountingDecoder::default(), body, None, Some(bytes_max)).map_err(broken))
+    Ok(Box::pin(Streaming::new_request(CountingDecoder::default(), body, None, Some(bytes_max)).map_err(broken)))
 }
 
 #[cfg(test)]

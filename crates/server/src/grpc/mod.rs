@@ -3,12 +3,15 @@
 //! ```text
 //! server ─► dispatch: who is it? ─► whole_messages: the body, by its deadline ─► methods ─► Frontend::serve ─► answer
 //! ```
+//!
+//! `web` brings the requests of browsers to the same methods, from the port for HTTP.
 
 mod answer;
 mod dispatch;
 mod methods;
 mod server;
 pub(crate) mod timeout;
+pub(crate) mod web;
 mod whole_messages;
 
 pub(crate) use self::dispatch::Dispatcher;

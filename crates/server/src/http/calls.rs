@@ -3,10 +3,11 @@
 use axum::http::HeaderName;
 use axum::response::{IntoResponse, Response};
 use cirrus_proto::Failure;
-use cirrus_proto::json::{VALUES_MAX, count_values, from_json, to_json};
+use cirrus_proto::json::{from_json, to_json};
 use cirrus_proto::v1::{CallRequest, LuaValue};
 use serde_json::Value;
 
+use super::bodies;
 use super::conditions::refuse_conditions;
 use super::keys::{consistency, json_line};
 use super::problem::Problem;
@@ -17,38 +18,36 @@ const LIBRARY_VERSION: HeaderName = HeaderName::from_static("cirrus-library-vers
 
 pub(super) async fn call(mut request: ApiRequest) -> Result<Response, Problem> {
     refuse_conditions(&request.headers)?;
-    let mut keys = request.parameters.all("key").into_iter();
-    let consistency = consistency(&mut request.parameters)?;
+    let (consistency, values) = (consistency(&mut request.parameters)?.into(), arguments("body", &request.body)?);
+    let operation =
+        CallRequest { consistency, request_id: request.request_id()?, ..call_request(&mut request, values)? };
     request.parameters.end()?;
-    let procedure = request.name()?;
-    let operation = CallRequest {
-        procedure: String::from_utf8_lossy(&procedure).into_owned(),
-        key: keys
-            .next()
-            .ok_or_else(|| Failure::invalid_field("key", "missing: it picks the shard that runs the call"))?,
-        more_keys: keys.collect(),
-        values: arguments(&request.body)?,
-        typed_result: true,
-        consistency: consistency.into(),
-        request_id: request.request_id()?,
-        ..Default::default()
-    };
     let answer = request.serve(operation).await?;
     let result = json_line(&to_json(&answer.value.unwrap_or_else(LuaValue::nil)));
     Ok(([(LIBRARY_VERSION, answer.library_version)], result).into_response())
 }
 
-/// Parses a JSON list of arguments. An empty body means an empty list.
-fn arguments(body: &[u8]) -> Result<Vec<LuaValue>, Failure> {
-    if body.is_empty() {
+/// Returns the call of the procedure in the path, with the keys in the query.
+pub(super) fn call_request(request: &mut ApiRequest, values: Vec<LuaValue>) -> Result<CallRequest, Failure> {
+    let mut keys = request.parameters.all("key").into_iter();
+    Ok(CallRequest {
+        procedure: String::from_utf8_lossy(&request.name()?).into_owned(),
+        key: keys
+            .next()
+            .ok_or_else(|| Failure::invalid_field("key", "missing: it picks the shard that runs the call"))?,
+        more_keys: keys.collect(),
+        values,
+        typed_result: true,
+        ..Default::default()
+    })
+}
+
+/// Parses a JSON list of arguments, which a client has sent as `field`. Nothing means an empty list.
+pub(super) fn arguments(field: &str, json: &[u8]) -> Result<Vec<LuaValue>, Failure> {
+    if json.is_empty() {
         return Ok(Vec::new());
     }
-    let refused = |problem: String| Failure::invalid_field("body", problem);
-    let values = count_values(body);
-    if values > VALUES_MAX {
-        return Err(refused(format!("has {values} values, above the limit of {VALUES_MAX}")));
-    }
-    let body: Value = serde_json::from_slice(body).map_err(|error| refused(format!("no JSON: {error}")))?;
+    let (body, refused) = (bodies::parse(field, json)?, |problem: String| Failure::invalid_field(field, problem));
     let Value::Array(arguments) = body else {
         return Err(refused("must be a list of the call's arguments, such as [1, \"two\"]".to_owned()));
     };
@@ -61,22 +60,24 @@ fn arguments(body: &[u8]) -> Result<Vec<LuaValue>, Failure> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use cirrus_proto::json::VALUES_MAX;
+
     use super::*;
 
     #[test]
     fn a_body_with_too_many_values_is_refused_before_it_is_read() {
         let many = format!("[{}[]]", "[],".repeat(VALUES_MAX));
-        assert!(arguments(many.as_bytes()).unwrap_err().message.contains("above the limit of 250000"));
+        assert!(arguments("body", many.as_bytes()).unwrap_err().message.contains("above the limit of 250000"));
     }
 
     #[test]
     fn the_body_is_a_list_of_arguments() {
-        assert_eq!(arguments(b"").unwrap(), []);
-        assert_eq!(arguments(b" [1, \"two\"] ").unwrap(), [LuaValue::from(1), LuaValue::from("two")]);
+        assert_eq!(arguments("body", b"").unwrap(), []);
+        assert_eq!(arguments("body", b" [1, \"two\"] ").unwrap(), [LuaValue::from(1), LuaValue::from("two")]);
         for (body, problem) in
             [(&b"{}"[..], "must be a list"), (b"[1", "no JSON"), (b"[18446744073709551615]", "argument 1")]
         {
-            assert!(arguments(body).unwrap_err().message.contains(problem), "{body:?}");
+            assert!(arguments("body", body).unwrap_err().message.contains(problem), "{body:?}");
         }
     }
 }

@@ -12,9 +12,14 @@ use axum::http::header::{HOST, ORIGIN};
 
 use crate::config::ServerConfig;
 
-/// The names by which clients may address this node over HTTP. IP addresses are always accepted.
+/// Who may address this node over HTTP, and by which names.
 #[derive(Clone, Debug)]
-pub(crate) struct HttpHosts(Vec<String>);
+pub(crate) struct HttpHosts {
+    /// IP addresses are always accepted.
+    names: Vec<String>,
+    /// Those of pages from other servers that may call.
+    origins: Vec<String>,
+}
 
 impl HttpHosts {
     /// Returns the names in `http_hosts`, the hosts in the node's own addresses, and "localhost".
@@ -27,7 +32,8 @@ impl HttpHosts {
         ];
         let own = own.into_iter().flatten().map(|address| host_of(address));
         let named = config.http_hosts.iter().map(String::as_str);
-        HttpHosts(own.chain(named).chain(["localhost"]).map(str::to_owned).collect())
+        let names = own.chain(named).chain(["localhost"]).map(str::to_owned).collect();
+        HttpHosts { names, origins: config.http_origins.clone() }
     }
 
     /// Refuses a request that a page from another site may have sent. The error is the reason.
@@ -41,16 +47,26 @@ impl HttpHosts {
                 ));
             }
         }
-        match headers.get_all(ORIGIN).iter().map(text).find(|origin| !is_of(origin, host.as_deref())) {
-            Some(origin) => Err(format!("pages of {origin:?} may not use this node")),
+        match headers
+            .get_all(ORIGIN)
+            .iter()
+            .map(text)
+            .find(|origin| !is_of(origin, host.as_deref()) && !self.origins.contains(origin))
+        {
+            Some(origin) => Err(format!("pages of {origin:?} may not use this node, unless http_origins lists them")),
             None => Ok(()),
         }
+    }
+
+    /// Whether a request comes from a page that may call only because its origin is listed.
+    pub(crate) fn is_listed(&self, headers: &HeaderMap) -> bool {
+        headers.get_all(ORIGIN).iter().any(|origin| self.origins.iter().any(|listed| origin == listed))
     }
 
     fn accepts(&self, host: &str) -> bool {
         host.parse::<Ipv4Addr>().is_ok()
             || host.parse::<Ipv6Addr>().is_ok()
-            || self.0.iter().any(|name| name.eq_ignore_ascii_case(host))
+            || self.names.iter().any(|name| name.eq_ignore_ascii_case(host))
     }
 }
 
@@ -80,6 +96,7 @@ mod tests {
             http_listen: "[::]:7180".to_owned(),
             advertise: Some("node-1.example:7100".to_owned()),
             http_hosts: vec!["db.example".to_owned()],
+            http_origins: vec!["https://app.example".to_owned()],
             ..ServerConfig::default()
         };
         let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
@@ -117,7 +134,16 @@ mod tests {
     fn pages_of_other_servers_are_refused() {
         let ask = |origin| check(&[("host", "127.0.0.1:7180"), ("origin", origin)]);
         assert_eq!(ask("http://127.0.0.1:7180"), Ok(()));
-        for origin in ["http://evil.example", "https://127.0.0.1", "http://127.0.0.1:8080", "null", ""] {
+        assert_eq!(ask("https://app.example"), Ok(()));
+        for origin in [
+            "http://app.example",
+            "https://app.example.evil.example",
+            "http://evil.example",
+            "https://127.0.0.1",
+            "http://127.0.0.1:8080",
+            "null",
+            "",
+        ] {
             assert!(ask(origin).is_err(), "{origin}");
         }
         assert!(check(&[("origin", "http://evil.example")]).is_err());

@@ -1,18 +1,25 @@
-//! HTTP: metrics and probes (`probes`), and the public API for clients without gRPC (`api`). SPHiveDB's protocol shares the listener.
+//! HTTP: metrics and probes (`probes`), and the public API for clients without gRPC (`api`). gRPC-Web and SPHiveDB's protocol share
+//! the listener.
 
 pub(crate) mod api;
+mod bodies;
 mod calls;
 mod conditions;
+mod conversion;
+pub(crate) mod cors;
 mod events;
 mod gateway;
 mod hosts;
 mod keys;
+mod live;
+mod openapi;
 mod parameters;
 pub(crate) mod probes;
 mod problem;
 mod ranges;
 mod request;
 mod routes;
+mod sql;
 mod whole_bodies;
 
 use std::net::SocketAddr;
@@ -35,6 +42,7 @@ use futures::stream::BoxStream;
 use http_body::{Frame, SizeHint};
 use tonic::Status;
 
+pub(crate) use self::events::UNBUFFERED;
 pub(crate) use self::gateway::{Gateway, Received};
 pub(crate) use self::hosts::{HttpHosts, host_of};
 pub use self::parameters::fuzz_address;

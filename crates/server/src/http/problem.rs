@@ -1,9 +1,13 @@
 //! Formats failures for HTTP as `application/problem+json` (RFC 9457). They contain the reasons from `docs/errors.md`.
 
+use std::collections::BTreeMap;
+
 use axum::http::header::{CONTENT_TYPE, ETAG, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use cirrus_proto::{Failure, Reason};
+use schemars::JsonSchema;
+use serde::Serialize;
 use serde_json::json;
 use tonic::Code;
 
@@ -17,16 +21,25 @@ impl From<Failure> for Problem {
     }
 }
 
+/// RFC 9457, with the reasons of docs/errors.md.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Problem")]
+pub(super) struct Details<'f> {
+    title: &'f str,
+    status: u16,
+    /// For programs, such as CONDITION_FAILED.
+    reason: &'f str,
+    /// For people.
+    detail: &'f str,
+    /// Details for programs, such as field, limit and actual.
+    metadata: &'f BTreeMap<String, String>,
+}
+
 /// Returns the failure as a JSON object.
 pub(super) fn object(failure: &Failure) -> serde_json::Value {
-    let status = status_of(failure);
-    json!({
-        "title": status.canonical_reason().unwrap_or_default(),
-        "status": status.as_u16(),
-        "reason": failure.reason.as_str(),
-        "detail": failure.message,
-        "metadata": failure.metadata,
-    })
+    let (status, Failure { reason, message, metadata, .. }) = (status_of(failure), failure);
+    let title = status.canonical_reason().unwrap_or_default();
+    json!(Details { title, status: status.as_u16(), reason: reason.as_str(), detail: message, metadata })
 }
 
 impl IntoResponse for Problem {

@@ -4,17 +4,25 @@ use std::sync::Arc;
 
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
+use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use axum::response::{IntoResponse as _, Response};
 use cirrus_frontend::{Frontend, Operation, RequestHead};
-use cirrus_proto::Failure;
 use cirrus_proto::v1::RequestId;
+use cirrus_proto::{Failure, Reason};
+use serde_json::Value;
 
+use super::conversion::Converter;
 use super::gateway::{Gateway, Received};
 use super::parameters::{Parameters, segment};
 use super::problem::Problem;
 
 /// A write with this header takes effect only once, however often the client sends it.
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
+const ACCESS_TOKEN: &str = "access_token";
+/// JSON takes up to about this many times its size once it is parsed.
+const PARSED_FACTOR: usize = 8;
 
 /// What a handler of the API gets.
 pub(super) struct ApiRequest {
@@ -29,11 +37,28 @@ pub(super) struct ApiRequest {
 impl FromRequest<Arc<Gateway>> for ApiRequest {
     type Rejection = Problem;
 
-    async fn from_request(request: Request, gateway: &Arc<Gateway>) -> Result<ApiRequest, Problem> {
+    async fn from_request(mut request: Request, gateway: &Arc<Gateway>) -> Result<ApiRequest, Problem> {
         let bytes_max = |frontend: &Frontend| frontend.limits().value_bytes.max(frontend.limits().write_set_bytes);
+        let parameters =
+            Parameters::of(request.uri().query()).and_then(|parameters| take_token(parameters, &mut request));
         let Received { frontend, head, headers, uri, body } = gateway.receive(request, bytes_max).await?;
-        Ok(ApiRequest { parameters: Parameters::of(uri.query())?, headers, body, frontend, head, uri })
+        Ok(ApiRequest { parameters: parameters?, headers, body, frontend, head, uri })
     }
+}
+
+/// Moves a token from the query to the headers (RFC 6750, section 2.3). Only `EventSource` needs that, and addresses end up in logs, so
+/// other requests refuse the parameter.
+fn take_token(mut parameters: Parameters, request: &mut Request) -> Result<Parameters, Failure> {
+    let segments: Vec<&str> = request.uri().path().split('/').skip(2).collect();
+    let has_events = matches!(segments[..], ["watch"] | ["sql", _, _, "live"] | ["call", _, "live"]);
+    if let Some(token) = has_events.then(|| parameters.bytes(ACCESS_TOKEN)).transpose()?.flatten() {
+        let value = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat());
+        let value = value.map_err(|_| Failure::invalid_field(ACCESS_TOKEN, "is no token"))?;
+        if request.headers_mut().insert(AUTHORIZATION, value).is_some() {
+            return Err(Failure::invalid_field(ACCESS_TOKEN, "must not be combined with the header Authorization"));
+        }
+    }
+    Ok(parameters)
 }
 
 impl ApiRequest {
@@ -44,7 +69,46 @@ impl ApiRequest {
 
     /// Returns the path's third segment, for example the key in `/v1/keys/{key}`.
     pub(super) fn name(&self) -> Result<Bytes, Failure> {
-        segment(self.uri.path(), 2)
+        self.segment(2)
+    }
+
+    /// Returns the path's segment with this number, counted from 0.
+    pub(super) fn segment(&self, number: usize) -> Result<Bytes, Failure> {
+        segment(self.uri.path(), number)
+    }
+
+    /// Returns what converts the answers with this user's data.
+    pub(super) fn converter(&self, user: &[u8]) -> Converter {
+        Converter {
+            frontend: self.frontend.clone(),
+            client: self.head.client.clone(),
+            user: Bytes::copy_from_slice(user),
+        }
+    }
+
+    /// Parses the body. A large one is parsed on another thread, at the client's cost.
+    pub(super) async fn parse_body<T: Send + 'static>(
+        &self,
+        user: &[u8],
+        parse: fn(&[u8]) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let (body, converter) = (self.body.clone(), self.converter(user));
+        let parsed = converter.run(PARSED_FACTOR * body.len(), move || parse(&body)).await;
+        // Nothing has been changed yet.
+        parsed
+            .map_err(|_| Failure::new(Reason::TooManyRequests, "the node has no room to parse the body at the moment"))?
+            .0
+    }
+
+    /// Returns an answer with one line of JSON.
+    pub(super) async fn answer_json<M: prost::Message + 'static>(
+        &self,
+        user: &[u8],
+        message: M,
+        convert: fn(&M) -> Value,
+    ) -> Result<Response, Failure> {
+        let line = self.converter(user).text(message, move |message| format!("{}\n", convert(message))).await?;
+        Ok(([(CONTENT_TYPE, "application/json")], line).into_response())
     }
 
     /// Converts the header `Idempotency-Key` to a request id. The header's text becomes the id of a client session with only this one

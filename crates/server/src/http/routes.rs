@@ -1,4 +1,4 @@
-//! A router that can list its routes, so that a test finds every one of them.
+//! A router that can list its routes, so that a test finds every one of them, and the API's description has them all.
 
 use axum::Router;
 use axum::handler::Handler;
@@ -6,11 +6,12 @@ use axum::middleware::from_fn;
 use axum::routing::{self, MethodRouter};
 
 use super::conditions::untagged;
+use super::openapi::Operation;
 
 /// Routes whose handlers get the state `S`.
 pub(crate) struct Routes<S> {
     router: Router<S>,
-    listed: Vec<(&'static str, &'static str)>,
+    listed: Vec<(&'static str, &'static str, Option<Operation>)>,
 }
 
 impl<S: Clone + Send + Sync + 'static> Routes<S> {
@@ -19,7 +20,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     }
 
     fn add(mut self, method: &'static str, path: &'static str, handler: MethodRouter<S>) -> Self {
-        self.listed.push((method, path));
+        self.listed.push((method, path, None));
         Routes { router: self.router.route(path, handler), listed: self.listed }
     }
 
@@ -47,7 +48,20 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
 
     /// Returns the method and the path of each route.
     pub(crate) fn list(self) -> Vec<(&'static str, &'static str)> {
-        self.listed
+        self.listed.into_iter().map(|(method, path, _)| (method, path)).collect()
+    }
+
+    /// Describes the route that was added last.
+    pub(super) fn is(mut self, operation: Operation) -> Self {
+        if let Some((_, _, described)) = self.listed.last_mut() {
+            *described = Some(operation);
+        }
+        self
+    }
+
+    /// Returns the method, the path and the description of each route that has one.
+    pub(super) fn operations(&self) -> impl Iterator<Item = (&str, &str, &Operation)> {
+        self.listed.iter().filter_map(|(method, path, operation)| Some((*method, *path, operation.as_ref()?)))
     }
 
     pub(crate) fn into_router(self) -> Router<S> {

@@ -95,6 +95,10 @@ fn request(method: &str, user: &str) -> Option<Request> {
         "Procedures/Call" => {
             v1::CallRequest { procedure: "shop.run".into(), key, ..Default::default() }.encode_to_vec()
         }
+        "Live/Subscribe" => {
+            let query = Some(v1::live_query::Query::Sql(v1::SqlQueryRequest { database, statements, consistency: 0 }));
+            v1::SubscribeRequest { queries: vec![v1::LiveQuery { query, ..Default::default() }] }.encode_to_vec()
+        }
         "Sql/Execute" => v1::SqlExecuteRequest { database, statements, request_id: None }.encode_to_vec(),
         "Sql/Query" => v1::SqlQueryRequest { database, statements, consistency: 0 }.encode_to_vec(),
         "Sql/QueryStream" => v1::SqlQueryStreamRequest { database, statements, consistency: 0 }.encode_to_vec(),
@@ -111,6 +115,16 @@ fn request(method: &str, user: &str) -> Option<Request> {
             return http(method.replace("{key}", user), "");
         }
         "POST /v1/call/{procedure}" => return http(format!("POST /v1/call/shop.run?key={user}"), ""),
+        "GET /v1/call/{procedure}/live" => return http(format!("GET /v1/call/shop.run/live?key={user}"), ""),
+        "GET /v1/sql/{user}/{dbname}/live" => return http(format!("GET /v1/sql/{user}/notes/live?sql=SELECT+1"), ""),
+        "POST /v1/sql/{user}/{dbname}/execute" | "POST /v1/sql/{user}/{dbname}/query" => {
+            return http(method.replace("{user}/{dbname}", &format!("{user}/notes")), r#"{"sql": "SELECT 1"}"#);
+        }
+        "POST /v1/batch" => return http(method.to_owned(), &format!(r#"[{{"increment": {{"key": "{user}"}}}}]"#)),
+        "POST /cirrus.v1.{service}/{method}" => {
+            let framed = [&[0, 0, 0, 0, get.encoded_len() as u8][..], &get.encode_to_vec()].concat();
+            return http("POST /cirrus.v1.KeyValue/Get".to_owned(), std::str::from_utf8(&framed).unwrap());
+        }
         "POST /sphivedb" | "POST /any-other-path" => return http(method.to_owned(), &sphivedb_call(user, "SELECT 1")),
         _ if ![OPEN, FOR_EVERY_ACCOUNT, FOR_NO_SINGLE_USER].iter().any(|list| is_in(list, method)) => return None,
         _ if method.contains(' ') => return http(method.to_owned(), ""),
@@ -187,6 +201,11 @@ impl Node {
                 self.grpc(token, &path, Body::new(Full::new(Bytes::from(framed)))).await
             }
             Request::Http(target, body) => {
+                // Like `EventSource`, which sends no headers.
+                let (target, token) = match token {
+                    Some(token) if target.contains("/live?") => (format!("{target}&access_token={token}"), None),
+                    _ => (target, token),
+                };
                 let (mut stream, mut answer) = (self.begin_http(token, &target, body.len(), &body).await, Vec::new());
                 // A watcher's answer never ends, and the open pages mention all reasons.
                 let is_enough = |answer: &[u8]| {

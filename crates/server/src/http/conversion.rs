@@ -1,0 +1,51 @@
+//! Turns large answers into JSON at their client's cost, and within its share of memory.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cirrus_frontend::{Authenticated, Frontend, Permit};
+use cirrus_proto::Failure;
+
+/// An answer takes up to about this many times its size as JSON.
+const JSON_FACTOR: usize = 6;
+
+/// Converts the answers for one client and one user's data.
+#[derive(Clone)]
+pub(super) struct Converter {
+    pub(super) frontend: Arc<Frontend>,
+    pub(super) client: Authenticated,
+    pub(super) user: Bytes,
+}
+
+/// A text that counts until it has been sent.
+struct Counted {
+    text: String,
+    _permit: Option<Permit>,
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        self.text.as_bytes()
+    }
+}
+
+impl Converter {
+    /// Runs a conversion whose result has about this size.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        convert: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<(T, Option<Permit>), Failure> {
+        self.frontend.convert_answer((&self.client, &self.user), bytes, convert).await
+    }
+
+    /// Returns a message as text.
+    pub(super) async fn text<M: prost::Message + 'static>(
+        &self,
+        message: M,
+        convert: impl FnOnce(&M) -> String + Send + 'static,
+    ) -> Result<Bytes, Failure> {
+        let (text, _permit) = self.run(JSON_FACTOR * message.encoded_len(), move || convert(&message)).await?;
+        Ok(Bytes::from_owner(Counted { text, _permit }))
+    }
+}
