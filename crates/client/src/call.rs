@@ -30,6 +30,23 @@ impl CallOptions {
     pub fn consistency(self, consistency: Consistency) -> Self {
         CallOptions { consistency: Some(consistency), ..self }
     }
+
+    pub(crate) fn into_request(
+        self,
+        procedure: &str,
+        key: impl AsRef<[u8]>,
+        args: impl Params<LuaValue>,
+    ) -> CallRequest {
+        CallRequest {
+            procedure: procedure.to_owned(),
+            key: owned(key),
+            more_keys: self.more_keys,
+            values: args.into_values().into_iter().map(LuaValue::into_message).collect(),
+            typed_result: true,
+            consistency: self.consistency.map_or(0, Consistency::to_field),
+            ..Default::default()
+        }
+    }
 }
 
 impl Client {
@@ -65,16 +82,7 @@ impl Client {
         args: impl Params<LuaValue>,
         options: CallOptions,
     ) -> Result<LuaValue> {
-        let request = CallRequest {
-            procedure: procedure.to_owned(),
-            key: owned(key),
-            more_keys: options.more_keys,
-            values: args.into_values().into_iter().map(LuaValue::into_message).collect(),
-            typed_result: true,
-            consistency: options.consistency.map_or(0, Consistency::to_field),
-            ..Default::default()
-        };
-        let result = self.raw().send(request).await?.value;
+        let result = self.raw().send(options.into_request(procedure, key, args)).await?.value;
         result.map(LuaValue::from_message).ok_or_else(|| ClientError::malformed_answer("lacks the procedure's result"))
     }
 }

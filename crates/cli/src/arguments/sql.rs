@@ -35,6 +35,9 @@ pub(crate) enum SqlCommand {
         /// Query the database as it was at this time, such as '10 minutes ago'. This needs an archive.
         #[arg(long, value_name = "TIME", value_parser = crate::moments::parse, conflicts_with = "consistency")]
         at: Option<u64>,
+        /// Print the result again whenever it changes, until Ctrl-C.
+        #[arg(long, conflicts_with_all = ["consistency", "at"])]
+        live: bool,
     },
     /// List databases.
     List {

@@ -4,6 +4,7 @@
 //! pipelines, or that must not copy a value. A failed condition is a flag in the answer here, as it is in the protocol.
 
 mod changes;
+mod live;
 mod pipeline;
 mod scan;
 mod sql_parts;
@@ -27,6 +28,7 @@ use crate::{Authorization, ClientConfig, ClientError};
 
 pub use crate::transport::request::UnaryRequest;
 pub use changes::Changes;
+pub use live::{LiveResult, LiveResults};
 pub use pipeline::{PipelineReceiver, PipelineSender};
 pub use scan::Pairs;
 pub use sql_parts::SqlParts;

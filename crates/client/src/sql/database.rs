@@ -1,12 +1,13 @@
 //! The requests to one database.
 
+use cirrus_proto::v1::live_query::Query;
 use cirrus_proto::v1::{SqlDatabase, SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlStatement};
 
 use super::row::Row;
 use super::statement::{Statement, StatementResult};
 use super::value::Value;
 use crate::entry::owned;
-use crate::{Client, Params, Result};
+use crate::{Client, Live, Params, Result};
 
 /// One of a user's databases. This is only a name and a client, so it is cheap to create and to clone.
 #[derive(Clone, Debug)]
@@ -87,6 +88,23 @@ impl Database {
             consistency: self.client.consistency().to_field(),
         };
         Ok(StatementResult::only(self.client.raw().send(request).await?.results)?.rows)
+    }
+
+    /// Subscribes to a statement that only reads. It runs again whenever the database changes.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// let notes = client.database("ada", "notes");
+    /// notes.execute("CREATE TABLE notes (text)", ()).await?;
+    /// let mut all = notes.live("SELECT text FROM notes", ());
+    /// assert_eq!(all.next().await?.len(), 0);
+    /// notes.execute("INSERT INTO notes VALUES ('Buy paper')", ()).await?;
+    /// assert_eq!(all.next().await?[0].get::<String>("text")?, "Buy paper");
+    /// # Ok(()) }
+    /// ```
+    pub fn live(&self, sql: &str, params: impl Params<Value>) -> Live<Vec<Row>> {
+        let (database, statements) = (Some(self.name.clone()), vec![Statement::new(sql, params).into_message()]);
+        Live::of_sql(self.client.raw().live(Query::Sql(SqlQueryRequest { database, statements, consistency: 0 })))
     }
 
     /// Removes the database.

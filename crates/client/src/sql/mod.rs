@@ -2,7 +2,7 @@
 
 mod database;
 mod row;
-mod statement;
+pub(crate) mod statement;
 mod value;
 
 pub use database::Database;

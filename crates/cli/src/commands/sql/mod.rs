@@ -5,6 +5,7 @@ mod dump;
 mod effect;
 mod input;
 mod literals;
+mod live;
 mod load;
 mod parameters;
 mod results;
@@ -16,7 +17,7 @@ mod transactions;
 use std::process::ExitCode;
 
 use cirrus_client::v1::{
-    HistoryQueryRequest, Moment, SqlDatabase, SqlExecuteRequest, SqlQueryStreamRequest, SqlStatement,
+    HistoryQueryRequest, Moment, SqlDatabase, SqlExecuteRequest, SqlQueryRequest, SqlQueryStreamRequest, SqlStatement,
 };
 
 use crate::arguments::{Global, SqlCommand};
@@ -35,13 +36,17 @@ pub(super) async fn run(global: &Global, command: SqlCommand) -> Outcome {
             results::print(global.output, &answer.results)?;
             Ok(ExitCode::SUCCESS)
         }
+        SqlCommand::Query { database, statements, parameters, live: true, .. } => {
+            let (database, statements) = (Some(database.into()), parameters::bind(statements, parameters)?);
+            live::run(global, SqlQueryRequest { database, statements, consistency: 0 }).await
+        }
         SqlCommand::Query { database, statements, parameters, at: Some(at_ms), .. } => {
             let (database, statements) = (Some(database.into()), parameters::bind(statements, parameters)?);
             let request = HistoryQueryRequest { database, statements, moment: Some(Moment::at(at_ms)) };
             results::print(global.output, &global.client_for_the_past().await?.raw().send(request).await?.results)?;
             Ok(ExitCode::SUCCESS)
         }
-        SqlCommand::Query { database, statements, parameters, consistency, at: None } => {
+        SqlCommand::Query { database, statements, parameters, consistency, at: None, live: false } => {
             let request = SqlQueryStreamRequest {
                 database: Some(SqlDatabase::from(database)),
                 statements: parameters::bind(statements, parameters)?,

@@ -1,0 +1,28 @@
+//! `cirrus sql query --live`: prints a query's result whenever it changes.
+
+use cirrus_client::raw::LiveResult;
+use cirrus_client::v1::SqlQueryRequest;
+use cirrus_client::v1::live_query::Query;
+
+use super::results;
+use crate::arguments::{Format, Global};
+use crate::failure::{CommandError, Outcome};
+use crate::output;
+
+/// Runs until it is interrupted, or the query has ended.
+pub(super) async fn run(global: &Global, request: SqlQueryRequest) -> Outcome {
+    let mut live = global.client().await?.raw().live(Query::Sql(request));
+    for number in 0.. {
+        let result = live.next().await;
+        if number > 0 && global.output == Format::Table {
+            output::line("")?;
+        }
+        match result {
+            Ok(LiveResult::Sql(response)) => results::print(global.output, &response.results)?,
+            Ok(LiveResult::Call(_)) => break,
+            Err(error) if live.has_ended() => return Err(error.into()),
+            Err(error) => output::explain(format!("{error}; waiting for a change")),
+        }
+    }
+    Err(CommandError::local("the node has answered with a procedure's result"))
+}
