@@ -14,6 +14,9 @@ import cirrus
 LIBRARY = """
 function echo(key, value) return value end
 function keys(first, second, value) return { first, second, value } end
+---@procedure read
+---@read_only
+function read(key) return kv.get(key) end
 function sell(key) error("FAILED_PRECONDITION", "none left of " .. key, "SOLD_OUT") end
 """
 
@@ -151,6 +154,21 @@ def check_forks(db):
     assert db.get("forks") == b"80"
 
 
+def check_streams(db):
+    watch, notes = db.watch("{watched}"), db.sql("watched", "notes")
+    rows, values = notes.live("SELECT n * ? FROM t", [2]), db.live_call("check.read", "{watched}a")
+    raises(cirrus.NotFound, "DATABASE_NOT_FOUND", next, rows)
+    assert not rows.has_ended and next(values) is None
+    notes.execute("CREATE TABLE t AS SELECT 21 AS n")
+    version = db.put("{watched}a", "1")
+    assert (list(next(rows)), next(values), next(watch)) == ([(42,)], "1", [cirrus.Change(b"{watched}a", b"1", version)])
+    db.delete("{watched}a")
+    assert next(db.watch("{watched}", position=watch.position)) == [(b"{watched}a", None, 0)]
+    writing = notes.live("DELETE FROM t")
+    raises(cirrus.SqlFailed, "SQL_READ_ONLY", next, writing)
+    assert writing.has_ended
+
+
 async def check_async():
     db = await cirrus.connect_async()
     await db.put("async", "a")
@@ -160,6 +178,12 @@ async def check_async():
     assert [key async for key in db.keys("{scan}", limit=1)] == [b"{scan}0000"]
     assert await db.call("check.echo", "k", [1, {"a": None}]) == [1, {"a": None}]
     assert list(await db.sql("ada", "orders").query("SELECT count(*) FROM t")) == [(2,)]
+    watch, values = await db.watch("async"), db.live_call("check.read", "async")
+    assert await values.__anext__() == "a" and list(await db.sql("watched", "notes").live("SELECT n FROM t").__anext__()) == [(21,)]
+    await db.put("async", "c")
+    async for changes in watch:
+        assert changes[0].value == b"c" and await values.__anext__() == "c"
+        break
     try:
         await db.put("async", "b", if_absent=True)
         raise AssertionError("a condition that does not hold is ignored")
@@ -177,7 +201,7 @@ async def check_async():
 
 def main():
     db = cirrus.connect()
-    for check in (check_keys, check_scans, check_calls, check_databases, check_wrong_arguments, check_threads, check_forks):
+    for check in (check_keys, check_scans, check_calls, check_databases, check_streams, check_wrong_arguments, check_threads, check_forks):
         check(db)
         print(f"ok: {check.__name__}")
     client = asyncio.run(check_async())

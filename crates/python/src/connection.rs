@@ -1,5 +1,6 @@
 //! Makes the Rust client's requests available to Python. Each method checks its arguments, and returns the request without sending it.
 
+use cirrus_client::v1::live_query::Query;
 use cirrus_client::v1::write_condition::Kind;
 use cirrus_client::v1::{
     CallRequest, DeleteRequest, GetRequest, IncrementRequest, PutRequest, ScanRequest, SqlDatabase, SqlExecuteRequest,
@@ -15,6 +16,7 @@ use crate::process::OfProcess;
 use crate::request::Request;
 use crate::scan::Pages;
 use crate::sql::{Statement, results};
+use crate::streams::{Changes, Results};
 use crate::values::{Raw, consistency, from_lua, seconds, to_lua, ttl_ms, whole};
 
 /// A connected client.
@@ -181,20 +183,35 @@ impl Connection {
         consistency_name: Option<&str>,
     ) -> PyResult<Request> {
         let client = self.client()?;
-        let mut keys = keys.into_iter().map(|key| key.0);
-        let key = keys.next().ok_or_else(|| PyValueError::new_err("a call needs at least one key"))?;
-        let values = arguments.iter().zip(0..).map(|(value, at)| to_lua(&value, &format!("argument {at}"), 0));
-        let request = CallRequest {
-            procedure,
-            key,
-            more_keys: keys.collect(),
-            values: values.collect::<PyResult<_>>()?,
-            typed_result: true,
-            consistency: consistency(consistency_name)?,
-            ..Default::default()
-        };
+        let request =
+            CallRequest { consistency: consistency(consistency_name)?, ..call_request(procedure, keys, arguments)? };
         let work = async move { client.raw().send(request).await };
         Ok(Request::new(work, move |py, answer| from_lua(py, answer.value.unwrap_or_default(), as_bytes)))
+    }
+
+    /// Returns the changes and their first position, once no change can be missed.
+    fn watch(&self, prefix: Raw, position: String) -> PyResult<Request> {
+        let client = self.client()?;
+        Ok(Request::new(async move { client.watch_from(prefix.0, &position).await }, |py, watch| {
+            let position = watch.position().to_owned();
+            (Changes::new(watch), position).into_py_any(py)
+        }))
+    }
+
+    fn live_call(
+        &self,
+        procedure: String,
+        keys: Vec<Raw>,
+        arguments: &Bound<'_, PyTuple>,
+        as_bytes: bool,
+    ) -> PyResult<Results> {
+        Ok(Results::new(self.client()?.raw().live(Query::Call(call_request(procedure, keys, arguments)?)), as_bytes))
+    }
+
+    fn live_query(&self, user: Raw, dbname: String, dbfile: u32, statement: Statement) -> PyResult<Results> {
+        let database = Some(SqlDatabase { dbfile, user: user.0, dbname });
+        let request = SqlQueryRequest { database, statements: vec![statement.0], consistency: 0 };
+        Ok(Results::new(self.client()?.raw().live(Query::Sql(request)), false))
     }
 
     /// Returns the library's new version.
@@ -230,4 +247,12 @@ impl Connection {
         let work = async move { client.raw().send(request).await };
         Ok(Request::new(work, |py, answer| results(py, answer.results)))
     }
+}
+
+fn call_request(procedure: String, keys: Vec<Raw>, arguments: &Bound<'_, PyTuple>) -> PyResult<CallRequest> {
+    let mut keys = keys.into_iter().map(|key| key.0);
+    let key = keys.next().ok_or_else(|| PyValueError::new_err("a call needs at least one key"))?;
+    let values = arguments.iter().zip(0..).map(|(value, at)| to_lua(&value, &format!("argument {at}"), 0));
+    let (more_keys, values) = (keys.collect(), values.collect::<PyResult<_>>()?);
+    Ok(CallRequest { procedure, key, more_keys, values, typed_result: true, ..Default::default() })
 }

@@ -22,6 +22,7 @@ mod replies;
 mod request;
 mod scan;
 mod sql;
+mod streams;
 mod values;
 
 /// The Python module `cirrus._native`.
@@ -35,4 +36,6 @@ mod _native {
     use crate::request::Request;
     #[pymodule_export]
     use crate::scan::Pages;
+    #[pymodule_export]
+    use crate::streams::{Changes, Results};
 }

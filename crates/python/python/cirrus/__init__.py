@@ -8,24 +8,30 @@
 b'hello'
 """
 
-from ._answers import Entry, Rows
+from ._answers import Change, Entry, Rows
 from ._async_client import AsyncClient, AsyncDatabase, connect_async
 from ._client import Client, Database, connect
 from ._errors import CirrusError, ConditionFailed, NotFound, ProcedureFailed, SqlFailed, Unavailable
+from ._streams import AsyncLive, AsyncWatch, Live, Watch
 
 __all__ = [
     "AsyncClient",
     "AsyncDatabase",
+    "AsyncLive",
+    "AsyncWatch",
+    "Change",
     "CirrusError",
     "Client",
     "ConditionFailed",
     "Database",
     "Entry",
+    "Live",
     "NotFound",
     "ProcedureFailed",
     "Rows",
     "SqlFailed",
     "Unavailable",
+    "Watch",
     "connect",
     "connect_async",
 ]

@@ -18,6 +18,16 @@ class Entry(NamedTuple):
     """A number that is stored with the value."""
 
 
+class Change(NamedTuple):
+    """What has happened to a key."""
+
+    key: bytes
+    value: Optional[bytes]
+    """None if the key was removed, or its value has expired."""
+    version: int
+    """The value's version; 0 without a value."""
+
+
 class Rows(Sequence[tuple[Any, ...]]):
     """The result of one SQL statement: a sequence of rows, each of which is a tuple."""
 

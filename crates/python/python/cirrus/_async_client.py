@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 from . import _arguments, _native
 from ._answers import Entry, Rows
 from ._arguments import Parameters, Statement, Text
+from ._streams import AsyncLive, AsyncWatch
 
 _Answer = TypeVar("_Answer")
 
@@ -160,6 +161,16 @@ class AsyncClient:
         keys, arguments = _arguments.keys_and_arguments(arguments, keys)
         return await _answer(self._connection.call(procedure, keys, arguments, as_bytes, consistency))
 
+    def live_call(self, procedure: str, *arguments: Any, keys: Sequence[Text] | None = None, as_bytes: bool = False) -> AsyncLive[Any]:
+        """Like `Client.live_call`, but for `async for`."""
+        keys, arguments = _arguments.keys_and_arguments(arguments, keys)
+        return AsyncLive(self._connection.live_call(procedure, keys, arguments, as_bytes), lambda result: result, _answer)
+
+    async def watch(self, prefix: Text = b"", *, position: str = "") -> AsyncWatch:
+        """Like `Client.watch`: `async for changes in await db.watch("cart/")`."""
+        changes, position = await _answer(self._connection.watch(prefix, position))
+        return AsyncWatch(changes, position, _answer)
+
     async def upload(self, name: str, source: Text) -> int:
         """Like `Client.upload`."""
         return await _answer(self._connection.upload(name, source))
@@ -188,6 +199,10 @@ class AsyncDatabase:
     async def query(self, sql: str, parameters: Parameters = (), *, consistency: str | None = None) -> Rows:
         """Like `Database.query`."""
         return Rows(*(await _answer(self._connection.query(*self._name, (sql, parameters), consistency)))[0])
+
+    def live(self, sql: str, parameters: Parameters = ()) -> AsyncLive[Rows]:
+        """Like `Database.live`, but for `async for`."""
+        return AsyncLive(self._connection.live_query(*self._name, (sql, parameters)), lambda answers: Rows(*answers[0]), _answer)
 
 
 async def _items(pages: _native.Pages) -> AsyncIterator[Any]:

@@ -9,6 +9,7 @@ from typing import Any
 from . import _arguments, _native
 from ._answers import Entry, Rows
 from ._arguments import Parameters, Statement, Text
+from ._streams import Live, Watch
 
 
 def connect(
@@ -139,6 +140,15 @@ class Client:
         keys, arguments = _arguments.keys_and_arguments(arguments, keys)
         return self._connection.call(procedure, keys, arguments, as_bytes, consistency).wait()
 
+    def live_call(self, procedure: str, *arguments: Any, keys: Sequence[Text] | None = None, as_bytes: bool = False) -> Live[Any]:
+        """Like `call`, for a read-only procedure. It runs again whenever something that it has read changes."""
+        keys, arguments = _arguments.keys_and_arguments(arguments, keys)
+        return Live(self._connection.live_call(procedure, keys, arguments, as_bytes), lambda result: result)
+
+    def watch(self, prefix: Text = b"", *, position: str = "") -> Watch:
+        """The changes of the keys that begin with `prefix`, from now on or from an earlier watch's `position`. Each comes once."""
+        return Watch(*self._connection.watch(prefix, position).wait())
+
     def upload(self, name: str, source: Text) -> int:
         """Stores Lua source as the next version of a library, activates this version, and returns its number."""
         return self._connection.upload(name, source).wait()
@@ -167,6 +177,10 @@ class Database:
     def query(self, sql: str, parameters: Parameters = (), *, consistency: str | None = None) -> Rows:
         """Runs a statement that only reads. With the consistency "stale", any replica may answer."""
         return Rows(*self._connection.query(*self._name, (sql, parameters), consistency).wait()[0])
+
+    def live(self, sql: str, parameters: Parameters = ()) -> Live[Rows]:
+        """Like `query`, but runs again whenever the database changes: `for rows in notes.live("SELECT * FROM notes"): ...`."""
+        return Live(self._connection.live_query(*self._name, (sql, parameters)), lambda answers: Rows(*answers[0]))
 
 
 def _items(pages: _native.Pages) -> Iterator[Any]:
