@@ -8,6 +8,7 @@
 //! | `key_ring` | copies the key ring, rotates keys, erases users | that only these destroy the copy's key |
 //! | `roles` | grants and revokes | that an acknowledged change is in force |
 //! | `watchers` | watches counters | that each change arrives once, in order |
+//! | `live` | keeps live queries open | that their results are whole, never go back, and end up current |
 //! | `post` | sets timers and sends messages | that each takes effect once and in order, also in restores |
 //! | `disaster` | destroys a majority, and recovers | that the survivors serve, and have the data |
 
@@ -17,6 +18,7 @@ pub(crate) mod checks;
 mod disaster;
 mod key_ring;
 mod ledger;
+mod live;
 mod post;
 mod roles;
 mod spare;
@@ -85,6 +87,7 @@ impl Workloads {
         }
         if !site.settings.is_bank_only {
             others.push(spawn_local(watchers::run(client.clone(), site.clone())));
+            others.push(spawn_local(live::start(client, site).await?));
             others.push(post::start(client, site).await?);
         }
         let key_ring =
