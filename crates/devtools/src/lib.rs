@@ -11,7 +11,9 @@ pub mod shipped;
 mod sources;
 pub mod testing;
 mod types;
+mod typescript;
 
 pub use lint::{WARNINGS_MAX, Warning, lint, lint_test};
 pub use sources::{LibrarySources, Linked, Linker};
 pub use types::TYPES;
+pub use typescript::{TypedLibrary, typescript_types};

@@ -47,7 +47,11 @@ pub(crate) enum ProcedureCommand {
         files: Vec<PathBuf>,
     },
     /// Print type definitions of the functions that Cirrus adds to Luau, for editors with luau-lsp.
-    Types,
+    Types {
+        /// Instead, print the types of these libraries' procedures, for the TypeScript client.
+        #[arg(long, value_name = "FILE|DIR", num_args = 1..)]
+        typescript: Vec<PathBuf>,
+    },
     /// List the libraries, each with its active version.
     List,
     /// List a library's versions: which one is active, and who uploaded each one and when.

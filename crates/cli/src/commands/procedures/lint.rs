@@ -1,9 +1,9 @@
-//! `cirrus proc lint|types`: commands that need no server.
+//! `cirrus proc lint`, which needs no server.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use cirrus_devtools::{TYPES, Warning, testing};
+use cirrus_devtools::Warning;
 use cirrus_procedures::{LibrarySource, inspect};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
@@ -102,10 +102,4 @@ pub(super) fn location(name: &str, line: u32, column: u32) -> String {
 pub(super) fn object(line: u32, column: u32, code: &str, message: &str) -> Value {
     let column = if column == 0 { Value::Null } else { Value::from(column) };
     json!({ "line": line, "column": column, "code": code, "message": message })
-}
-
-/// Prints the definition file for editors. It is the same for every output format.
-pub(super) fn types() -> Outcome {
-    output::bytes([TYPES, testing::TYPES].concat().as_bytes(), false)?;
-    Ok(ExitCode::SUCCESS)
 }

@@ -10,6 +10,7 @@ mod running;
 mod schedules;
 mod test;
 mod timers;
+mod types;
 mod versions;
 
 use std::process::ExitCode;
@@ -33,7 +34,8 @@ pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
             upload(global, name, source, stage, author).await
         }
         ProcedureCommand::Lint { files } => lint::run(global.output, &files),
-        ProcedureCommand::Types => lint::types(),
+        ProcedureCommand::Types { typescript } if typescript.is_empty() => types::luau(),
+        ProcedureCommand::Types { typescript } => types::typescript(&typescript),
         ProcedureCommand::New { name, dir } => new::run(global, &name, &dir),
         ProcedureCommand::Test(arguments) => test::run(global, &arguments),
         ProcedureCommand::Deploy(arguments) => deploy::run(global, arguments).await,

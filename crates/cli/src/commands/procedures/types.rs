@@ -1,0 +1,39 @@
+//! `cirrus proc types`: type definitions for editors and for the TypeScript client. They are the same for every output format.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use cirrus_devtools::{Linker, TYPES, TypedLibrary, testing, typescript_types};
+use cirrus_proto::limits::Limits;
+
+use super::lint;
+use crate::failure::{CommandError, Outcome};
+use crate::library_directory::LibraryDirectory;
+use crate::output;
+
+/// Prints the types of the functions that Cirrus adds to Luau.
+pub(super) fn luau() -> Outcome {
+    output::bytes([TYPES, testing::TYPES].concat().as_bytes(), false)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints the types of the procedures in these files and directories.
+pub(super) fn typescript(paths: &[PathBuf]) -> Outcome {
+    let mut libraries = Vec::new();
+    for path in paths {
+        let directory = if path.is_dir() { LibraryDirectory::new(path) } else { LibraryDirectory::of_file(path) };
+        let names = if path.is_dir() { directory.libraries()? } else { vec![lint::read(path)?.0] };
+        let linker = Linker::new(&directory, &Limits::DEFAULT);
+        for name in names {
+            let refused = |failure| CommandError::local(format!("{}: {failure}", path.display()));
+            libraries.push(linker.find(&name, None).map_err(refused)?);
+        }
+    }
+    let typed = libraries.iter().map(|linked| TypedLibrary {
+        name: &linked.source.name,
+        functions: &linked.inspected.functions,
+        declarations: &linked.inspected.declarations,
+    });
+    output::bytes(typescript_types(typed).as_bytes(), false)?;
+    Ok(ExitCode::SUCCESS)
+}
