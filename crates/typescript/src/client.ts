@@ -1,0 +1,202 @@
+import { create } from "@bufbuild/protobuf";
+import { type Bytes, type Key, toBytes } from "./bytes.js";
+import { Entry } from "./entry.js";
+import { malformedAnswer } from "./error.js";
+import { KeyValue } from "./generated/cirrus/v1/key_value_pb.js";
+import { Procedures as ProceduresService } from "./generated/cirrus/v1/procedures_pb.js";
+import { SqlDatabaseSchema } from "./generated/cirrus/v1/sql_pb.js";
+import { LiveQuery } from "./live/query.js";
+import { LiveStream } from "./live/stream.js";
+import { type BatchOperation, decodeResults, type Results } from "./operation.js";
+import { type CirrusOptions, encodeConsistency, type ReadOptions, type RequestOptions } from "./options.js";
+import type { AnyProcedures, ArgsAndOptions, CallOptions, Keys, ReadOnlyName, ResultOptions, Signature } from "./procedures.js";
+import { callRequest } from "./procedures.js";
+import { RawClient } from "./raw.js";
+import { scan, type ScanOptions } from "./scan.js";
+import { Database } from "./sql/database.js";
+import { type Branch, encodeBranch, type Transaction, type TransactionOutcome } from "./transaction.js";
+import { Nodes } from "./transport/nodes.js";
+import { decodeValue } from "./value.js";
+import { Watch, type WatchOptions } from "./watch.js";
+import * as writes from "./writes.js";
+
+/**
+ * A client of one cluster. If a node fails, it repeats a request on another one, and a write still takes effect only once. Create one for
+ * the whole program. It connects when it is first used, and needs no closing.
+ *
+ * `Procedures` is the interface that `cirrus proc types --typescript` writes. Without it, calls are not checked.
+ *
+ * @example
+ * const db = new Cirrus({ endpoints: ["http://127.0.0.1:7181", "http://127.0.0.1:7182", "http://127.0.0.1:7183"] });
+ */
+export class Cirrus<Procedures extends Record<keyof Procedures, Signature> = AnyProcedures> {
+  /** Sends any request of the protocol, with the same retries. */
+  readonly raw: RawClient;
+  readonly #nodes: Nodes;
+  readonly #live: LiveStream;
+
+  constructor(options: CirrusOptions) {
+    this.#nodes = new Nodes(options);
+    this.#live = new LiveStream(this.#nodes);
+    this.raw = new RawClient(this.#nodes);
+  }
+
+  /**
+   * Returns a key's value, if it has one.
+   *
+   * @example
+   * const photo = await db.get("{ada}.photo");
+   */
+  async get(key: Key, options: ReadOptions = {}): Promise<Uint8Array | undefined> {
+    return (await this.getEntry(key, options))?.value;
+  }
+
+  /**
+   * Returns a key's value as text. Throws a `TypeError` if it is not UTF-8.
+   *
+   * @example
+   * const name = (await db.getText("{ada}.name")) ?? "nobody";
+   */
+  async getText(key: Key, options: ReadOptions = {}): Promise<string | undefined> {
+    return (await this.getEntry(key, options))?.valueText;
+  }
+
+  /**
+   * Returns a key's value with its version, expiry and flags.
+   *
+   * @example
+   * const entry = await db.getEntry("greeting");
+   * if (entry) await db.put("greeting", `${entry.valueText}!`, { condition: { version: entry.version } });
+   */
+  async getEntry(key: Key, options: ReadOptions = {}): Promise<Entry | undefined> {
+    const request = { key: toBytes(key), consistency: encodeConsistency(options) };
+    const answer = await this.raw.send(KeyValue.method.get, request, options);
+    return answer.found ? new Entry({ ...answer, key: request.key }) : undefined;
+  }
+
+  /**
+   * Stores a value, and returns its version. A condition that does not hold is an error.
+   *
+   * @example
+   * await db.put("lock", "mine", { condition: "absent", ttlMs: 60_000 });
+   */
+  async put(key: Key, value: Bytes, options: writes.PutOptions & RequestOptions = {}): Promise<number> {
+    return writes.putResult(await this.raw.send(KeyValue.method.put, writes.putRequest(key, value, options), options));
+  }
+
+  /**
+   * Removes a key, and returns whether it had a value. A condition that does not hold is an error.
+   *
+   * @example
+   * await db.delete("lock", { condition: { version } });
+   */
+  async delete(key: Key, options: writes.DeleteOptions & RequestOptions = {}): Promise<boolean> {
+    return writes.deleteResult(await this.raw.send(KeyValue.method.delete, writes.deleteRequest(key, options), options), options);
+  }
+
+  /**
+   * Adds to a number of 64 bits, and returns the sum. A key without a value counts as 0.
+   *
+   * @example
+   * const visits = await db.increment("visits");
+   */
+  async increment(key: Key, delta: number | bigint = 1, options: writes.IncrementOptions & RequestOptions = {}): Promise<bigint> {
+    return (await this.raw.send(KeyValue.method.increment, writes.incrementRequest(key, delta, options), options)).value;
+  }
+
+  /**
+   * Executes writes in order, in any shards: all take effect, or none. Returns the result of each.
+   *
+   * @example
+   * const [version, orders] = await db.batch([Operation.put("{ada}.order", "open"), Operation.increment("orders")]);
+   */
+  async batch<const Operations extends readonly BatchOperation[]>(
+    operations: Operations,
+    options: RequestOptions = {},
+  ): Promise<Results<Operations>> {
+    const request = { operations: operations.map((operation) => ({ operation: operation.request })) };
+    return decodeResults(operations, (await this.raw.send(KeyValue.method.batch, request, options)).results);
+  }
+
+  /**
+   * Compares, and then runs one of two lists of operations, as one atomic step.
+   *
+   * @example
+   * const { succeeded } = await db.transact({
+   *   when: [Compare.valueEquals("{ada}.order", "open")],
+   *   then: [Operation.put("{ada}.order", "paid"), Operation.increment("{ada}.credit", -30)],
+   * });
+   */
+  async transact<const Then extends Branch = [], const Otherwise extends Branch = []>(
+    transaction: Transaction<Then, Otherwise>,
+    options: RequestOptions = {},
+  ): Promise<TransactionOutcome<Then, Otherwise>> {
+    const { when, then = [], otherwise = [] } = transaction;
+    const request = { compare: [...when], success: encodeBranch(then), failure: encodeBranch(otherwise) };
+    const { succeeded, results } = await this.raw.send(KeyValue.method.transact, request, options);
+    return { succeeded, results: decodeResults<Branch>(succeeded ? then : otherwise, results) } as TransactionOutcome<Then, Otherwise>;
+  }
+
+  /**
+   * Yields entries of all shards in the order of their keys. It is not a snapshot. If a node fails, another one goes on after the last key.
+   *
+   * @example
+   * for await (const entry of db.scan({ prefix: "user:", limit: 100 })) console.log(entry.keyText, entry.valueText);
+   */
+  scan(options: ScanOptions = {}): AsyncGenerator<Entry, void> {
+    return scan(this.#nodes, options);
+  }
+
+  /**
+   * Watches the keys with a prefix. The watch has every change that is made after this has returned.
+   *
+   * @example
+   * for await (const events of await db.watch("user:", { signal })) console.log(events);
+   */
+  watch(prefix: Key, options: WatchOptions = {}): Promise<Watch> {
+    return Watch.open(this.#nodes, prefix, options);
+  }
+
+  /**
+   * Calls "library.function" with a key or a list of keys, and a list of arguments.
+   *
+   * @example
+   * const left = await db.call("bank.transfer", ["{ada}.credit", "{bob}.credit"], [30]);
+   */
+  async call<Name extends keyof Procedures & string>(
+    procedure: Name,
+    keys: Keys<Procedures[Name]>,
+    ...[args, options = {}]: ArgsAndOptions<Procedures[Name], CallOptions<Procedures[Name]>>
+  ): Promise<Procedures[Name]["result"]> {
+    const request = { ...callRequest(procedure, keys, args), consistency: encodeConsistency(options) };
+    return decodeValue((await this.raw.send(ProceduresService.method.call, request, options)).value, options.asBytes);
+  }
+
+  /**
+   * Describes a call of a read-only procedure whose result stays current. Nothing is sent until somebody subscribes.
+   *
+   * @example
+   * for await (const credit of db.liveCall("bank.credit", "{ada}.credit")) console.log(credit);
+   */
+  liveCall<Name extends ReadOnlyName<Procedures>>(
+    procedure: Name,
+    keys: Keys<Procedures[Name]>,
+    ...[args, options = {}]: ArgsAndOptions<Procedures[Name], ResultOptions>
+  ): LiveQuery<Procedures[Name]["result"]> {
+    const query = { case: "call", value: callRequest(procedure, keys, args) } as const;
+    return new LiveQuery(this.#live, { query }, options.asBytes ? "bytes" : "text", (result) => {
+      if (result.case !== "call") throw malformedAnswer("lacks the procedure's result");
+      return decodeValue(result.value.value, options.asBytes);
+    });
+  }
+
+  /**
+   * Returns one of a user's SQLite databases, without a request.
+   *
+   * @example
+   * const rows = await db.database("ada", "notes").query("SELECT text FROM notes");
+   */
+  database(user: Bytes, dbname: string, { dbfile = 0 }: { dbfile?: number } = {}): Database {
+    return new Database(create(SqlDatabaseSchema, { user: toBytes(user), dbname, dbfile }), this.raw, this.#live);
+  }
+}

@@ -1,0 +1,80 @@
+import { malformedAnswer } from "../error.js";
+import { Sql, type SqlDatabase } from "../generated/cirrus/v1/sql_pb.js";
+import { LiveQuery } from "../live/query.js";
+import type { LiveStream } from "../live/stream.js";
+import { encodeConsistency, type ReadOptions, type RequestOptions } from "../options.js";
+import type { RawClient } from "../raw.js";
+import { decodeResult, encodeStatement, onlyResult, type Params, type Row, type Statement, type StatementResult } from "./statement.js";
+
+/** One SQLite database of one user. The first write creates it. The type `Shape` of a row is the caller's claim, and is not checked. */
+export class Database {
+  readonly #raw: RawClient;
+  readonly #live: LiveStream;
+
+  constructor(
+    readonly name: SqlDatabase,
+    raw: RawClient,
+    live: LiveStream,
+  ) {
+    this.#raw = raw;
+    this.#live = live;
+  }
+
+  /**
+   * Runs a statement that may write.
+   *
+   * @example
+   * const { lastInsertRowid } = await notes.execute("INSERT INTO notes (text) VALUES (?)", ["Buy paper"]);
+   */
+  async execute<Shape = Row>(sql: string, params: Params = [], options: RequestOptions = {}): Promise<StatementResult<Shape>> {
+    const request = { database: this.name, statements: [encodeStatement({ sql, params })] };
+    return onlyResult((await this.#raw.send(Sql.method.execute, request, options)).results);
+  }
+
+  /**
+   * Runs several statements: all take effect, or none.
+   *
+   * @example
+   * await notes.transaction(["DELETE FROM notes", { sql: "INSERT INTO notes (text) VALUES (:text)", params: { text: "Begin again" } }]);
+   */
+  async transaction(statements: readonly (string | Statement)[], options: RequestOptions = {}): Promise<StatementResult[]> {
+    const encoded = statements.map((statement) => encodeStatement(typeof statement === "string" ? { sql: statement } : statement));
+    const { results } = await this.#raw.send(Sql.method.execute, { database: this.name, statements: encoded }, options);
+    return results.map((result) => decodeResult(result));
+  }
+
+  /**
+   * Returns the rows of a statement that only reads.
+   *
+   * @example
+   * const rows = await notes.query<{ text: string }>("SELECT text FROM notes WHERE stars > ?", [3]);
+   */
+  async query<Shape = Row>(sql: string, params: Params = [], options: ReadOptions = {}): Promise<Shape[]> {
+    const request = { database: this.name, statements: [encodeStatement({ sql, params })], consistency: encodeConsistency(options) };
+    return onlyResult<Shape>((await this.#raw.send(Sql.method.query, request, options)).results).rows;
+  }
+
+  /**
+   * Describes a query whose rows stay current. Nothing is sent until somebody subscribes.
+   *
+   * @example
+   * for await (const rows of notes.liveQuery("SELECT text FROM notes")) console.log(rows);
+   */
+  liveQuery<Shape = Row>(sql: string, params: Params = []): LiveQuery<Shape[]> {
+    const value = { database: this.name, statements: [encodeStatement({ sql, params })] };
+    return new LiveQuery(this.#live, { query: { case: "sql", value } }, "rows", (result) => {
+      if (result.case !== "sql") throw malformedAnswer("lacks the query's rows");
+      return onlyResult<Shape>(result.value.results).rows;
+    });
+  }
+
+  /**
+   * Removes the database. Fails with the reason "DATABASE_NOT_FOUND" if there is none.
+   *
+   * @example
+   * await db.database("ada", "drafts").remove();
+   */
+  async remove(options: RequestOptions = {}): Promise<void> {
+    await this.#raw.send(Sql.method.remove, { database: this.name }, options);
+  }
+}

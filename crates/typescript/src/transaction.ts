@@ -1,0 +1,49 @@
+import { create } from "@bufbuild/protobuf";
+import { type Bytes, type Key, toBytes } from "./bytes.js";
+import { type Compare as CompareMessage, Compare_Operator as Operator, CompareSchema } from "./generated/cirrus/v1/key_value_pb.js";
+import { toInt64 } from "./integers.js";
+import type { Results, TransactionOperation } from "./operation.js";
+
+export type Branch = readonly TransactionOperation[];
+
+export interface Transaction<Then extends Branch, Otherwise extends Branch> {
+  when: readonly Compare[];
+  /** Runs if all comparisons hold. */
+  then?: Then;
+  otherwise?: Otherwise;
+}
+
+export type TransactionOutcome<Then extends Branch, Otherwise extends Branch> =
+  | { succeeded: true; results: Results<Then> }
+  | { succeeded: false; results: Results<Otherwise> };
+
+export type Compare = CompareMessage;
+
+/** Creates the comparisons of a transaction. Values are compared byte by byte. For a key without a value, only `valueDiffers` holds. */
+export const Compare = {
+  absent: (key: Key): Compare => ofVersion(key, Operator.EQUAL, 0),
+  present: (key: Key): Compare => ofVersion(key, Operator.NOT_EQUAL, 0),
+  versionEquals: (key: Key, version: number): Compare => ofVersion(key, Operator.EQUAL, version),
+  valueEquals: (key: Key, value: Bytes): Compare => ofValue(key, Operator.EQUAL, value),
+  valueDiffers: (key: Key, value: Bytes): Compare => ofValue(key, Operator.NOT_EQUAL, value),
+  valueLess: (key: Key, value: Bytes): Compare => ofValue(key, Operator.LESS, value),
+  valueGreater: (key: Key, value: Bytes): Compare => ofValue(key, Operator.GREATER, value),
+};
+
+export function encodeBranch(branch: Branch): { operation: TransactionOperation["request"] }[] {
+  return branch.map(({ request }) => {
+    // If such a condition did not hold, the node would skip this operation, and still apply the others.
+    if ((request.case === "put" || request.case === "delete") && request.value.condition !== undefined) {
+      throw new TypeError("an operation in a transaction cannot have a condition: put it into `when`");
+    }
+    return { operation: request };
+  });
+}
+
+function ofVersion(key: Key, operator: Operator, version: number): Compare {
+  return create(CompareSchema, { key: toBytes(key), operator, target: { case: "version", value: toInt64(version) } });
+}
+
+function ofValue(key: Key, operator: Operator, value: Bytes): Compare {
+  return create(CompareSchema, { key: toBytes(key), operator, target: { case: "value", value: toBytes(value) } });
+}
