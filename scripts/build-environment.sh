@@ -36,11 +36,17 @@ has_python_venv() {
 
 # Installs the programs and libraries that a build needs. The argument "package" adds those for making packages, and "test" adds those for
 # the tests. "python" only installs those for the Python package, which does not contain RocksDB. "cost" adds Valgrind, and
-# "containers" what scripts/check-containers needs.
+# "containers" what scripts/check-containers needs. "typescript" only installs those for the tests of the TypeScript client.
 install_missing() {
     local packages=()
-    has_cpp_compiler || packages+=(g++)
-    [[ ${1:-} == python ]] || has_libclang || packages+=(libclang-dev)
+    if [[ ${1:-} == typescript ]]; then
+        command -v node >/dev/null || packages+=(nodejs)
+        command -v npm >/dev/null || packages+=(npm)
+        command -v chromium >/dev/null || packages+=(chromium)
+    else
+        has_cpp_compiler || packages+=(g++)
+        [[ ${1:-} == python ]] || has_libclang || packages+=(libclang-dev)
+    fi
     if [[ ${1:-} == containers ]]; then
         PATH=$PATH:/usr/sbin command -v ip >/dev/null || packages+=(iproute2)
         command -v openssl >/dev/null || packages+=(openssl)
@@ -66,6 +72,7 @@ install_missing() {
         as_root env DEBIAN_FRONTEND=noninteractive \
             apt-get install -y -qq --no-install-recommends ca-certificates "${packages[@]}" >&2
     fi
+    [[ ${1:-} != typescript ]] || return 0
 
     # If the toolchain was installed for this user only, it may not be in a script's PATH.
     command -v cargo >/dev/null || PATH=$PATH:${CARGO_HOME:-$HOME/.cargo}/bin

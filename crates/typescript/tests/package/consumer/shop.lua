@@ -1,0 +1,19 @@
+--- Takes some of an item.
+---@procedure reserve
+---@key item
+---@key buyer
+---@param wanted integer
+---@param note string?
+function reserve(item, buyer, wanted, note) return wanted end
+
+---@procedure stock
+---@read_only
+---@param filter map
+---@param ... any
+function stock(item, filter, ...) return 0 end
+
+---@procedure receive
+---@on message
+function receive() end
+
+function undeclared() return true end
