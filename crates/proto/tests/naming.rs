@@ -15,7 +15,9 @@ const PUBLIC_PACKAGE: &str = "cirrus.v1";
 #[test]
 fn names_follow_the_rules() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto");
-    let files = proto_files(&root);
+    let mut files = proto_files(&root);
+    // Their names are given by gRPC's error model.
+    files.retain(|file| !file.to_string_lossy().contains("google/rpc/"));
     assert!(files.len() >= 6, "found only {files:?}");
     let complaints = complaints(&root, &files);
     assert!(complaints.is_empty(), "\n{}", complaints.join("\n"));
