@@ -108,6 +108,8 @@ impl LiveQueries {
             return Err(Failure::invalid_field("queries", problem));
         }
         cluster.check_speaks_for_cluster()?;
+        // A new node assumes the first level until it has read the catalog. Its refusal must not end a query for good.
+        cluster.check_feature_level(feature_level::LAYOUT).map_err(|_| Failure::unknown_feature_level())?;
         cluster.check_feature_level(feature_level::TRANSACTIONS)?;
         let definitions: Vec<_> = request.queries.iter().map(|query| self.allowed(context, query)).collect();
         let first = match definitions.iter().find_map(|definition| definition.as_ref().ok()) {
