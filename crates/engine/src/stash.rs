@@ -16,7 +16,12 @@ use crate::{Transaction, Visit, check_key};
 pub use crate::tables::stash_keys::USER;
 
 /// Number of bytes that each entry adds to the size of a stash, in addition to its key and value.
-pub const ENTRY_BYTES: usize = 64;
+const ENTRY_BYTES: usize = 64;
+
+/// Returns the bytes that an entry adds to the size of a stash, whether that is stored or in memory.
+pub fn cost(key: &[u8], value: &[u8]) -> usize {
+    key.len() + value.len() + ENTRY_BYTES
+}
 
 /// Returns a key's value.
 ///
@@ -33,10 +38,10 @@ pub fn get(tx: &Transaction<'_>, key: &[u8]) -> Result<Option<Bytes>, Failure> {
 /// has changed then.
 pub fn set(tx: &mut Transaction<'_>, key: &[u8], value: Option<Bytes>) -> Result<bool, Failure> {
     let old = get(tx, key)?;
-    let cost = |value: &Option<Bytes>| value.as_ref().map_or(0, |value| key.len() + value.len() + ENTRY_BYTES);
+    let [removed, added] = [&old, &value].map(|value| value.as_ref().map_or(0, |value| cost(key, value)));
     let before =
         tx.read(Table::Sql, &size_key())?.and_then(|size| size.first_chunk().copied()).map_or(0, u64::from_be_bytes);
-    let (size, limit) = ((before as usize).saturating_sub(cost(&old)) + cost(&value), tx.limits().write_set_bytes);
+    let (size, limit) = ((before as usize).saturating_sub(removed) + added, tx.limits().write_set_bytes);
     match value {
         Some(_) if key.len() > tx.limits().key_bytes => check_key(key, tx.limits())?,
         Some(_) if size > limit => return Err(Failure::too_large(Reason::WriteSetTooLarge, "stash", size, limit)),

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
-use cirrus_engine::stash::{self as stored, ENTRY_BYTES};
+use cirrus_engine::stash::{self as stored, cost};
 use cirrus_engine::{Transaction, Visit};
 use cirrus_procedures::extension::{Access, Answer, Operation, expect_text, one, string};
 use cirrus_proto::{Failure, Reason};
@@ -30,7 +30,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
 /// Maximum number of entries in a stash.
 const ENTRIES_MAX: usize = 65_536;
 
-/// Maximum size of a stash in bytes, which includes keys, values, and [`ENTRY_BYTES`] for each entry. The same limit applies to the values
+/// Maximum size of a stash in bytes, which includes keys, values, and the overhead in each [`cost`]. The same limit applies to the values
 /// kept to undo a call's changes.
 const BYTES_MAX: usize = 16 * 1024 * 1024;
 
@@ -165,10 +165,6 @@ fn stash<'a, 'v>(access: &'a mut Access<'_, 'v>) -> Result<Backend<'a, 'v>, Fail
         return Ok(Backend::Stored(access.transaction));
     }
     Ok(Backend::Memory(&mut access.state::<State>()?.stash))
-}
-
-fn cost(key: &[u8], value: &[u8]) -> usize {
-    key.len() + value.len() + ENTRY_BYTES
 }
 
 fn too_large(what: &str, actual: usize, limit: usize) -> Failure {
