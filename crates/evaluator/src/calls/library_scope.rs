@@ -34,25 +34,23 @@ impl LibraryScope<'_> {
     }
 
     fn require(&self, action: Action, resource: &Resource<'_>) -> Result<(), Failure> {
-        match self.decide(action, resource) {
-            decision if decision.allowed => Ok(()),
-            denial => self.rights.enforce(&self.caller(), denial, action, resource),
-        }
+        self.enforce(self.decide(action, resource), action, resource)
     }
 
-    /// Returns who asks, for a refusal and for the audit log: the library, on behalf of the user of the call's first key.
-    fn caller(&self) -> Caller {
+    /// A refusal and the audit log name the library, on behalf of the user of the call's first key.
+    fn enforce(&self, decision: Decision<'_>, action: Action, resource: &Resource<'_>) -> Result<(), Failure> {
+        if decision.allowed {
+            return Ok(());
+        }
         let only_user = self.users.first().map(|user| Bytes::copy_from_slice(user)).unwrap_or_default();
-        Caller { only_user, ..Caller::account(&format!("library {}", self.library)) }
+        let caller = Caller { only_user, ..Caller::account(&format!("library {}", self.library)) };
+        self.rights.enforce(&caller, decision, action, resource)
     }
 
     /// Fails unless the call may have this handler called with this key.
     pub(super) fn check_handler(&self, procedure: &str, key: &[u8]) -> Result<(), Failure> {
-        let resource = Resource::Call { procedure, key, read_only: false };
-        match self.policy.decide_for_handler(self.library, &self.users, procedure, key) {
-            decision if decision.allowed => Ok(()),
-            denial => self.rights.enforce(&self.caller(), denial, Action::Call, &resource),
-        }
+        let decision = self.policy.decide_for_handler(self.library, &self.users, procedure, key);
+        self.enforce(decision, Action::Call, &Resource::Call { procedure, key, read_only: false })
     }
 }
 
