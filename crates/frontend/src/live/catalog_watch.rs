@@ -5,16 +5,22 @@ use cirrus_proto::v1::{CallRequest, SqlDatabase};
 use super::Services;
 
 /// What the catalog said about a query when it was last looked at.
-#[derive(Default)]
 pub(super) struct CatalogWatch {
     /// The index of the catalog at that time.
     read_at: u64,
-    digest: Option<u64>,
+    digest: u64,
     /// This node may learn of a change before the shard's leader does. So a change causes a run now, and another at the next look.
     is_unconfirmed: bool,
 }
 
 impl CatalogWatch {
+    pub(super) fn new(services: &Services, call: Option<&CallRequest>, databases: &[SqlDatabase]) -> CatalogWatch {
+        // The index comes first, so that a change in between causes another look.
+        let read_at = services.cluster.read_at();
+        let digest = services.shards.evaluators().digest_of_definitions(call, databases);
+        CatalogWatch { read_at, digest, is_unconfirmed: false }
+    }
+
     /// Looks at the catalog, if that has changed. Returns whether the query must run again.
     pub(super) fn has_changed(
         &mut self,
@@ -22,21 +28,18 @@ impl CatalogWatch {
         call: Option<&CallRequest>,
         databases: &[SqlDatabase],
     ) -> bool {
-        let read_at = services.cluster.read_at();
-        let mut differs = false;
-        if self.digest.is_none() || read_at != self.read_at {
-            let digest = services.shards.evaluators().digest_of_definitions(call, databases);
-            differs = self.digest.is_some_and(|known| known != digest);
-            (self.digest, self.read_at) = (Some(digest), read_at);
+        let was_unconfirmed = std::mem::take(&mut self.is_unconfirmed);
+        if services.cluster.read_at() != self.read_at {
+            let now = CatalogWatch::new(services, call, databases);
+            *self = CatalogWatch { is_unconfirmed: now.digest != self.digest, ..now };
         }
-        std::mem::replace(&mut self.is_unconfirmed, differs) || differs
+        was_unconfirmed || self.is_unconfirmed
     }
 
     /// Begins anew, for a query that now reads other databases.
     pub(super) fn reset(&mut self, services: &Services, call: Option<&CallRequest>, databases: &[SqlDatabase]) {
+        let now = CatalogWatch::new(services, call, databases);
         // A change that was still to be noticed cannot be told from the new list's digest.
-        self.is_unconfirmed |= self.digest.is_some() && services.cluster.read_at() != self.read_at;
-        (self.digest, self.read_at) =
-            (Some(services.shards.evaluators().digest_of_definitions(call, databases)), services.cluster.read_at());
+        *self = CatalogWatch { is_unconfirmed: self.is_unconfirmed || now.read_at != self.read_at, ..now };
     }
 }

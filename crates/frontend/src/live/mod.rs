@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use cirrus_cluster::ClusterView;
 use cirrus_history::ChangeFeed;
+use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::{LiveQuery, SubscribeRequest, SubscribeResponse};
 use cirrus_proto::{Failure, feature_level};
 use futures::stream::{self, BoxStream, SelectAll, StreamExt as _};
@@ -59,6 +60,12 @@ struct Services {
 }
 
 impl Services {
+    /// Checks again, without an entry in the audit log, that a subscriber has the right to its query.
+    fn check_right(&self, definition: &Definition, caller: &Caller) -> Result<(), Failure> {
+        let rights = self.authorizer.rights();
+        rights.check_quietly(&rights.policy(), caller, |check| definition.needs(check))
+    }
+
     fn idle_interval(&self) -> Duration {
         (IDLE_INTERVAL_EACH * self.watchers.current() as u32).clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX)
     }

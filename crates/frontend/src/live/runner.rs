@@ -137,14 +137,9 @@ impl Runners {
             joined: Notify::new(),
             _memory: services.memory.admit_weighted(context.share, (2 * key.len()).div_ceil(1024))?,
         });
-        let runner = Runner {
-            meter: Meter::new(services.shards.evaluators(), &Caller::default(), shared.definition.user()),
-            dependencies: Dependencies::new(shared.definition.expected_reads()),
-            services: services.clone(),
-            shared: shared.clone(),
-            catalog: CatalogWatch::default(),
-        };
-        let task = tokio::spawn(runner.serve()).abort_handle();
+        // The runner is created in its task, since that reads the catalog, and other subscribers wait for the lock.
+        let (services, of_runner) = (services.clone(), shared.clone());
+        let task = tokio::spawn(async move { Runner::new(services, of_runner).serve().await }).abort_handle();
         let handle = Arc::new(Handle { shared, task, runners: self.clone(), key: key.clone() });
         runners.insert(key, Arc::downgrade(&handle));
         Ok(Membership { handle, context, runs_before: 0 })
@@ -176,11 +171,16 @@ enum Interrupted {
 }
 
 impl Runner {
-    async fn serve(mut self) {
+    fn new(services: Arc<Services>, shared: Arc<Shared>) -> Runner {
+        let meter = Meter::new(services.shards.evaluators(), &Caller::default(), shared.definition.user());
+        let dependencies = Dependencies::new(shared.definition.expected_reads());
+        let catalog = CatalogWatch::new(&services, shared.definition.call(), dependencies.databases());
+        Runner { services, shared, dependencies, meter, catalog }
+    }
+
+    async fn serve(&mut self) {
         // The runs in a row that did not end with `Next::AfterChange`.
         let (mut failing_since, mut attempts) = (None, 0);
-        let Runner { catalog, services, shared, dependencies, .. } = &mut self;
-        catalog.reset(services, shared.definition.call(), dependencies.databases());
         loop {
             let began = Instant::now();
             self.dependencies.skip_arrived();
@@ -234,15 +234,12 @@ impl Runner {
         }
     }
 
-    fn check_right(&self, caller: &Caller) -> Result<(), Failure> {
-        let rights = self.services.authorizer.rights();
-        rights.check_quietly(&rights.policy(), caller, |check| self.shared.definition.needs(check))
-    }
-
     /// Returns the first subscriber who still has the right. Another one only leaves when its client reads on, which may be never.
     fn allowed_subscriber(&self) -> Option<Arc<RequestContext>> {
         let mut subscribers = self.shared.subscribers.lock();
-        let place = subscribers.iter().position(|context| self.check_right(&context.caller).is_ok())?;
+        let place = subscribers
+            .iter()
+            .position(|context| self.services.check_right(&self.shared.definition, &context.caller).is_ok())?;
         subscribers.rotate_left(place);
         subscribers.front().cloned()
     }
@@ -330,7 +327,7 @@ impl Runner {
             Reason::Unauthenticated | Reason::PermissionDenied => {
                 let authorizer = &self.services.authorizer;
                 authorizer.learn_rights(&context.caller).await.map_err(Interrupted::Temporary)?;
-                match self.check_right(&context.caller) {
+                match self.services.check_right(&self.shared.definition, &context.caller) {
                     Ok(()) => Err(Interrupted::Final(failure)),
                     Err(_) => Err(Interrupted::Temporary(failure)),
                 }

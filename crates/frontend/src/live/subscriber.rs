@@ -64,9 +64,7 @@ impl Subscriber {
     async fn next(&mut self) -> SubscribeResponse {
         loop {
             let published = self.outcomes.borrow_and_update().clone();
-            let (rights, caller) = (self.services.authorizer.rights(), self.membership.caller());
-            let definition = &self.membership.shared().definition;
-            match rights.check_quietly(&rights.policy(), caller, |check| definition.needs(check)) {
+            match self.services.check_right(&self.membership.shared().definition, self.membership.caller()) {
                 Ok(()) => {
                     if let Some(message) = published.and_then(|published| self.take(&published)) {
                         return message;
