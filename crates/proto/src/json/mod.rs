@@ -22,23 +22,38 @@ pub fn from_json(value: &Value) -> Result<LuaValue, String> {
     Ok(match value {
         Value::Null => LuaValue::nil(),
         Value::Bool(boolean) => (*boolean).into(),
-        Value::Number(number) => match (number.as_i64(), number.as_f64()) {
-            (Some(integer), _) => integer.into(),
-            (None, Some(double)) if number.is_f64() => double.into(),
-            _ => return Err(format!("{number} does not fit in signed 64 bits")),
-        },
+        Value::Number(number) => integer_or_double(number, LuaValue::from, LuaValue::from)?,
         Value::String(text) => text.clone().into(),
         Value::Array(values) => values.iter().map(from_json).collect::<Result<_, _>>()?,
-        Value::Object(fields) => match fields.get(BASE64) {
-            Some(Value::String(text)) if fields.len() == 1 => {
-                BASE64_STANDARD.decode(text).map_err(|error| format!("{BASE64}: {error}"))?.into()
-            }
-            _ => {
+        Value::Object(fields) => match base64_of(fields) {
+            Some(text) => decode_base64(text)?.into(),
+            None => {
                 let entries = fields.iter().map(|(name, value)| Ok((name.clone(), from_json(value)?)));
                 entries.collect::<Result<Vec<(String, LuaValue)>, String>>()?.into_iter().collect()
             }
         },
     })
+}
+
+fn integer_or_double<T>(number: &Number, of_integer: fn(i64) -> T, of_double: fn(f64) -> T) -> Result<T, String> {
+    match (number.as_i64(), number.as_f64()) {
+        (Some(integer), _) => Ok(of_integer(integer)),
+        (None, Some(double)) if number.is_f64() => Ok(of_double(double)),
+        _ => Err(format!("{number} does not fit in signed 64 bits")),
+    }
+}
+
+/// Returns the text in `{"base64": "…"}`, or `None` for any other object.
+fn base64_of(fields: &Map<String, Value>) -> Option<&str> {
+    fields.get(BASE64).filter(|_| fields.len() == 1)?.as_str()
+}
+
+/// Decodes the text in `{"base64": "…"}`.
+///
+/// # Errors
+/// A description of the problem, if the text is not base64.
+pub fn decode_base64(text: &str) -> Result<Vec<u8>, String> {
+    BASE64_STANDARD.decode(text).map_err(|error| format!("{BASE64}: {error}"))
 }
 
 /// Converts a procedure's result.

@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
+use super::{base64_of, decode_base64, integer_or_double};
 use crate::v1::sql_cell::Kind;
 use crate::v1::{SqlCell, SqlColumn, SqlNull, SqlResult, SqlRow};
 
@@ -15,19 +16,12 @@ pub fn cell_from_json(value: Value) -> Result<SqlCell, String> {
     let kind = match value {
         Value::Null => Kind::Null(SqlNull {}),
         Value::Bool(value) => Kind::Int64(value.into()),
-        Value::Number(number) => match (number.as_i64(), number.as_f64()) {
-            (Some(integer), _) => Kind::Int64(integer),
-            (None, Some(double)) if number.is_f64() => Kind::Double(double),
-            _ => return Err(format!("{number} does not fit in signed 64 bits")),
-        },
+        Value::Number(number) => integer_or_double(&number, Kind::Int64, Kind::Double)?,
         Value::String(text) => Kind::Text(text),
-        Value::Object(fields) if fields.len() == 1 && fields.get("base64").is_some_and(Value::is_string) => {
-            let bytes = BASE64_STANDARD.decode(fields["base64"].as_str().unwrap_or_default());
-            Kind::Blob(bytes.map_err(|error| format!("base64: {error}"))?.into())
-        }
-        Value::Array(_) | Value::Object(_) => {
-            return Err(r#"a list or an object is no value of SQL; a blob is {"base64": "…"}"#.to_owned());
-        }
+        Value::Array(_) | Value::Object(_) => match value.as_object().and_then(base64_of) {
+            Some(text) => Kind::Blob(decode_base64(text)?.into()),
+            None => return Err(r#"a list or an object is no value of SQL; a blob is {"base64": "…"}"#.to_owned()),
+        },
     };
     Ok(SqlCell { kind: Some(kind) })
 }

@@ -2,12 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::json::sql::cell_from_json;
-use cirrus_proto::json::{VALUES_MAX, count_values};
+use cirrus_proto::json::{VALUES_MAX, count_values, decode_base64};
 use cirrus_proto::v1::write_condition::Kind;
 use cirrus_proto::v1::{self, write_operation};
 use schemars::JsonSchema;
@@ -91,10 +89,9 @@ impl Text {
     fn into_bytes(self, field: &str) -> Result<Bytes, Failure> {
         match self {
             Text::Plain(text) => Ok(text.into()),
-            Text::Encoded { base64 } => BASE64_STANDARD
-                .decode(base64)
-                .map(Bytes::from)
-                .map_err(|error| Failure::invalid_field(field, format!("base64: {error}"))),
+            Text::Encoded { base64 } => {
+                decode_base64(&base64).map(Bytes::from).map_err(|problem| Failure::invalid_field(field, problem))
+            }
         }
     }
 }
