@@ -71,6 +71,11 @@ export function errorOfFailure({ code, message, reason, metadata, retryAfterMs }
   return new CirrusError(codeOf(code), message, { reason: reason || undefined, metadata, retryAfterMs: Number(retryAfterMs) });
 }
 
+/** Returns a copy of an attempt's error, with what is known about the request as a whole. */
+export function withOutcome(error: CirrusError, outcomeUnknown: boolean): CirrusError {
+  return new CirrusError(error.code, error.message, { ...error, cause: error.cause, outcomeUnknown });
+}
+
 export function conditionFailed(foundVersion: bigint): CirrusError {
   const found = foundVersion === 0n ? "the key has no value" : `the key has a value of version ${foundVersion}`;
   const details = { reason: "CONDITION_FAILED", metadata: { version: `${foundVersion}` } };

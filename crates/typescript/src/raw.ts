@@ -7,7 +7,7 @@ import {
   type MessageShape,
   toBinary,
 } from "@bufbuild/protobuf";
-import { CirrusError } from "./error.js";
+import { withOutcome } from "./error.js";
 import type { RequestOptions } from "./options.js";
 import { Attempt } from "./transport/attempt.js";
 import type { Nodes } from "./transport/nodes.js";
@@ -93,10 +93,9 @@ export class RawClient {
       for (let message; (message = await attempt.next(Infinity)) !== undefined; ) yield message;
     } catch (failed) {
       if (!(failed instanceof FailedAttempt)) throw failed;
-      const { error } = failed;
       if (failed.needsAnotherNode) this.#nodes.leave(attempt.endpoint);
       // A job that has begun may have done a part of its work, whatever has ended it.
-      throw new CirrusError(error.code, error.message, { ...error, cause: error.cause, outcomeUnknown: mutates });
+      throw withOutcome(failed.error, mutates);
     } finally {
       attempt.close();
     }

@@ -1,4 +1,4 @@
-import { CirrusError } from "../error.js";
+import { type CirrusError, withOutcome } from "../error.js";
 import type { RequestOptions } from "../options.js";
 import type { Nodes } from "./nodes.js";
 import { Backoff, FailedAttempt } from "./policy.js";
@@ -45,7 +45,7 @@ export class Retry {
     if (!failed.isRetried || pauseMs + ATTEMPT_MIN_MS >= this.remainingMs) {
       // The last attempt gets what is left of the time, which may be very little. That it ran out says less than the refusal.
       const error = (failed.isRetried && failed.isTimeout && this.#refusal) || failed.error;
-      throw new CirrusError(error.code, error.message, { ...error, cause: error.cause, outcomeUnknown: this.outcomeUnknown });
+      throw withOutcome(error, this.outcomeUnknown);
     }
     this.#refusal = failed.isTimeout ? undefined : failed.error;
     // Otherwise a large value on a slow network would be cut off every time.
