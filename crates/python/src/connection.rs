@@ -169,6 +169,7 @@ impl Connection {
             limit: limit.unwrap_or(0),
             keys_only,
             consistency: consistency(consistency_name)?,
+            ..Default::default()
         };
         Ok(Pages::new(self.client()?.raw().scan(request), keys_only))
     }

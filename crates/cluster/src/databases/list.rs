@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Query, SqlListPosition, SqlListRange, SqlShardList, query, query_result};
-use cirrus_proto::v1::{SlotRange, SqlListRequest, SqlListResponse};
+use cirrus_proto::v1::{SlotRange, SqlDatabaseInfo, SqlListRequest, SqlListResponse};
 use cirrus_proto::{Failure, Principal};
 use prost::Message as _;
 use tokio::time::Instant;
@@ -25,9 +25,21 @@ impl Databases {
         mut request: SqlListRequest,
         deadline: Instant,
     ) -> Result<SqlListResponse, Failure> {
+        let (user, is_first_page) = (std::mem::take(&mut request.user), request.page_token.is_empty());
         let mut left =
             ranges_of(std::mem::take(&mut request.page_token), self.cluster.require_info()?.first_shard_count)
                 .ok_or_else(|| Failure::invalid_field("page_token", "is not one that a page gave"))?;
+        if !user.is_empty() {
+            if !request.user_prefix.is_empty() {
+                return Err(Failure::invalid_field("user", "must not be set together with user_prefix"));
+            }
+            request.user_prefix = user.clone();
+            if is_first_page {
+                left = vec![SqlListRange { slots: Some(SlotRange::of_user(&user)), after: None }];
+            }
+        }
+        let is_wanted =
+            |info: &SqlDatabaseInfo| user.is_empty() || info.database.as_ref().is_some_and(|name| name.user == user);
         let most = self.cluster.sql_limits().list_databases;
         let wanted = match request.page_size {
             0 => most,
@@ -51,7 +63,7 @@ impl Databases {
             };
             match self.router.query(shard_id, &query, deadline, true).await.map(|routed| routed.value.kind) {
                 Ok(Some(query_result::Kind::SqlList(page))) => {
-                    databases.extend(page.databases);
+                    databases.extend(page.databases.into_iter().filter(is_wanted));
                     left.extend(page.next_after.map(|after| SqlListRange { slots, after: Some(after) }));
                 }
                 Ok(other) => return Err(unexpected(other)),

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use cirrus_access::{Action, Resource, needs};
 use cirrus_evaluator::Claim;
 use cirrus_proto::internal::v1::{Query, ShardScan, ShardScanResult, query, query_result};
+use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{ScanRequest, ScanResponse, SlotRange};
 use cirrus_proto::{Failure, Reason, ShardMap};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -76,6 +77,8 @@ struct ShardPages {
     map: Arc<ShardMap>,
     prefix: Bytes,
     end: Bytes,
+    /// Empty: the keys of all users.
+    user: Bytes,
     keys_only: bool,
     consistency: i32,
 }
@@ -119,6 +122,7 @@ impl Scans {
         let shard_ids = match user {
             _ if range.is_empty() => Vec::new(),
             Some(_) => vec![map.find(SlotRange::of_key(prefix).first).0],
+            None if !request.user.is_empty() => vec![map.shard_of(&request.user)],
             None => (1..=map.shard_count()).collect(),
         };
         let page = PageSize { pairs: limits.scan_page_pairs, bytes: limits.scan_page_bytes };
@@ -128,6 +132,7 @@ impl Scans {
             map,
             prefix: range.start.slice_ref(prefix),
             end: range.end,
+            user: request.user,
             keys_only: request.keys_only,
             consistency: request.consistency,
         };
@@ -197,6 +202,12 @@ impl PageSource for ShardPages {
         }
         let page_deadline = now + self.shards.deadlines().default;
         let deadline = stated.map_or(page_deadline, |deadline| deadline.min(page_deadline));
+        let slots = match self.user.is_empty() {
+            true => self.map.slots_of(shard_id),
+            false if self.map.shard_of(&self.user) == shard_id => Some(SlotRange::of_key(&self.user)),
+            // A split adds both halves of the user's shard to the scan.
+            false => return Ok(ShardScanResult::default()),
+        };
         let scan = ShardScan {
             start,
             prefix: self.prefix.clone(),
@@ -204,13 +215,16 @@ impl PageSource for ShardPages {
             max_pairs: u32::try_from(pairs_max).unwrap_or(u32::MAX),
             max_bytes: u32::try_from(bytes_max).unwrap_or(u32::MAX),
             keys_only: self.keys_only,
-            slots: self.map.slots_of(shard_id),
+            slots,
         };
         let context = RequestContext { deadline, ..self.context.clone() };
         // The scan was allowed when it began, and the replica decides again for each page.
         let query = Query::of(&context.caller, query::Kind::Scan(scan), self.consistency);
         match self.shards.read(&context, shard_id, &query).await?.value.kind {
-            Some(query_result::Kind::Scan(result)) => Ok(result),
+            Some(query_result::Kind::Scan(mut result)) => {
+                result.pairs.retain(|pair| self.user.is_empty() || routing_key(&pair.key) == self.user);
+                Ok(result)
+            }
             _ => Err(mismatched_reply()),
         }
     }

@@ -16,7 +16,8 @@ pub(crate) struct KeyRange {
 impl KeyRange {
     /// Returns the range of a request: [start, end), restricted to keys with the prefix.
     pub(crate) fn of(request: &ScanRequest, limits: &Limits) -> Result<KeyRange, Failure> {
-        for (field, bound) in [("start", &request.start), ("end", &request.end), ("prefix", &request.prefix)] {
+        let ScanRequest { start, end, prefix, user, .. } = request;
+        for (field, bound) in [("start", start), ("end", end), ("prefix", prefix), ("user", user)] {
             // A scan may continue at the successor of the longest key, which is one byte longer.
             if bound.len() > limits.key_bytes + 1 {
                 return Err(Failure::too_large(Reason::KeyTooLarge, field, bound.len(), limits.key_bytes + 1));

@@ -120,6 +120,7 @@ pub(super) async fn list(mut request: ApiRequest) -> Result<Response, Problem> {
         limit: parameters.parsed("limit", "a number")?.unwrap_or(0),
         keys_only,
         consistency: consistency(parameters)?.into(),
+        ..Default::default()
     };
     parameters.end()?;
     let pages = request.serve(operation).await?;
