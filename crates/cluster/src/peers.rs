@@ -12,7 +12,9 @@ use cirrus_proto::internal::v1::{
     execute_response,
 };
 use cirrus_proto::v1::cluster_client::ClusterClient;
-use cirrus_proto::v1::{FollowLogsRequest, StatusRequest, StatusResponse, StatusScope};
+use cirrus_proto::v1::{
+    FollowLogsRequest, GetMetricsRequest, GetMetricsResponse, StatusRequest, StatusResponse, StatusScope,
+};
 use cirrus_proto::{Failure, Reason, was_never_sent};
 use cirrus_replication::{MESSAGE_BYTES_MAX, NodeChannel, NodeChannels, Recipient, Replication, Windows, channel};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
@@ -63,6 +65,17 @@ impl PeerClient {
     pub(crate) async fn status(&self, to: &Recipient) -> Result<StatusResponse, Failure> {
         let asked: tonic::Request<StatusRequest> = request(StatusScope::Node.into());
         let response = ClusterClient::new(self.channels.to(to)).status(asked).await;
+        response.map(tonic::Response::into_inner).map_err(|status| failure_of(to, &status))
+    }
+
+    /// Returns a node's own metrics.
+    pub(crate) async fn metrics(
+        &self,
+        to: &Recipient,
+        message: GetMetricsRequest,
+    ) -> Result<GetMetricsResponse, Failure> {
+        let asked = request(GetMetricsRequest { local: true, ..message });
+        let response = ClusterClient::new(self.channels.to(to)).get_metrics(asked).await;
         response.map(tonic::Response::into_inner).map_err(|status| failure_of(to, &status))
     }
 

@@ -11,7 +11,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, FollowLocalLogsResponse, Query, QueryResult};
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::name::ProcedureName;
-use cirrus_proto::v1::SqlDatabase;
+use cirrus_proto::v1::{CallCount, SqlDatabase};
 use cirrus_proto::v1::{
     CallRequest, FollowLogsRequest, RunningCall, SqlQueryStreamRequest, SqlQueryStreamResponse, SuspendedProcedure,
 };
@@ -77,8 +77,17 @@ impl Evaluators {
         let log_book = LogBook::new(settings.node_id, settings.logs, Box::new(key_ring_version));
         let shares = Arc::new(Shares::new(settings.fair_shares, settings.limits.mailbox_commands));
         let (limits, stored) = (settings.limits, Arc::default());
-        let context =
-            CallContext { limits, catalog: catalog.clone(), procedures, governor, log_book, rights, shares, stored };
+        let context = CallContext {
+            limits,
+            catalog: catalog.clone(),
+            procedures,
+            versions: Arc::default(),
+            governor,
+            log_book,
+            rights,
+            shares,
+            stored,
+        };
         let controls = Arc::new(CallControls::default());
         let reader = Reader {
             limits: settings.limits,
@@ -207,6 +216,11 @@ impl Evaluators {
             let settings = schemas::sphivedb_settings(reads)?;
             Ok((offers_dbfile(&settings, dbfile), schemas::current(reads, dbname)?.is_some()))
         })
+    }
+
+    /// Returns how many calls each version of each library has run since this was last called.
+    pub fn take_call_counts(&self) -> Vec<CallCount> {
+        self.context.versions.take()
     }
 
     /// Returns the calls that are running now.

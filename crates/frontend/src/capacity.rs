@@ -7,6 +7,8 @@ use crate::settings::Settings;
 const READS_OF_THE_PAST_MAX: usize = 4;
 const MIGRATIONS_MAX: usize = 8;
 const AUDIT_SUBSCRIBERS_MAX: usize = 16;
+/// Each of them makes all nodes work.
+const READS_OF_METRICS_MAX: usize = 16;
 
 pub(crate) struct Capacity {
     pub(crate) requests: Admission,
@@ -22,6 +24,7 @@ pub(crate) struct Capacity {
     pub(crate) verifications: Admission,
     pub(crate) log_subscribers: Admission,
     pub(crate) audit_subscribers: Admission,
+    pub(crate) metrics: Admission,
     /// Counts kibibytes.
     pub(crate) converted_answers: Admission,
     /// Counts kibibytes.
@@ -45,6 +48,7 @@ impl Capacity {
             verifications: Admission::new("verifications", 1),
             log_subscribers: Admission::new("log followers", settings.log_subscribers),
             audit_subscribers: Admission::new("audit followers", AUDIT_SUBSCRIBERS_MAX),
+            metrics: Admission::new("reads of metrics", READS_OF_METRICS_MAX),
             converted_answers: Admission::new("KiB of converted answers", settings.answer_bytes.div_ceil(1024)),
             live_results: Admission::new("KiB of live queries and their results", settings.answer_bytes.div_ceil(1024)),
         }

@@ -22,7 +22,8 @@ use crate::live::LiveQueries;
 use crate::memory::bodies::Bodies;
 use crate::metering::Meter;
 use crate::operations::{self, Operation};
-use crate::pipeline::Pipelines;
+use crate::pipeline::{self, Pipelines};
+use crate::recent_metrics::RecentMetrics;
 use crate::scan::Scans;
 use crate::settings::Settings;
 use crate::shards::Shards;
@@ -49,6 +50,7 @@ pub struct Frontend {
     pub(crate) watchers: Watchers,
     pub(crate) live_queries: LiveQueries,
     pub(crate) database_streams: DatabaseStreams,
+    pub(crate) recent_metrics: RecentMetrics,
     pub(crate) stopping: Stopping,
     bodies: Arc<Bodies>,
     deadlines: Deadlines,
@@ -85,6 +87,7 @@ impl Frontend {
                 (capacity.watchers.clone(), capacity.live_results.clone()),
                 stopping.clone(),
             ),
+            recent_metrics: RecentMetrics::new(cluster, evaluators, node.surveyor()),
             scans: Scans::new(&shards),
             pipelines: Pipelines::new(&shards, forwarder.clone(), &settings, stopping.clone()),
             database_streams: DatabaseStreams::new(
@@ -242,6 +245,13 @@ impl Frontend {
     /// Returns the number of requests and streams that must end before the node can stop.
     pub fn under_way(&self) -> usize {
         self.capacity.under_way()
+    }
+
+    /// Takes the samples that `Cluster.GetMetrics` returns, until the future is dropped.
+    pub async fn sample_metrics(self: Arc<Self>) {
+        let methods = operations::methods().chain([operations::sql::SphivedbCall::method()]);
+        let for_data = methods.filter(|method| matches!(method.need, Need::Data)).map(|method| &method.metrics);
+        self.recent_metrics.sample(for_data.chain(&pipeline::METRICS).collect()).await;
     }
 
     /// Keeps the identity provider's keys current, until the future is dropped.

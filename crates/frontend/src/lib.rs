@@ -44,6 +44,7 @@ mod metering;
 mod observation;
 mod operations;
 mod pipeline;
+mod recent_metrics;
 mod scan;
 mod settings;
 mod shards;

@@ -1,29 +1,46 @@
 //! The metrics of each request.
 //!
-//! Metric handles are looked up once, so recording a request costs two atomic operations and no allocation.
+//! Metric handles are looked up once, so recording a request costs a few atomic operations and no allocation.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use cirrus_proto::Failure;
+use cirrus_proto::v1::MetricsSample;
 use metrics::{Counter, Histogram};
 use tokio::time::Instant;
 
 const OK: i32 = 0;
 const CANCELLED: i32 = 1;
 const UNKNOWN: usize = 2;
+/// UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE and DATA_LOSS.
+const SERVER_ERRORS: [usize; 5] = [UNKNOWN, 4, 13, 14, 15];
+/// The last one begins at 2^26 microseconds, which is above the longest deadline.
+const LATENCY_BUCKETS: usize = 27;
 
 /// The metrics of one method.
 pub struct MethodMetrics {
     name: &'static str,
     seconds: OnceLock<Histogram>,
     codes: [OnceLock<Counter>; CODE_NAMES.len()],
+    // The fields of the next `MetricsSample`. The handles above cannot be read.
+    latency_counts: [AtomicU64; LATENCY_BUCKETS],
+    server_errors: AtomicU64,
+    client_errors: AtomicU64,
 }
 
 impl MethodMetrics {
     /// Creates the metrics of a method. The name has the form "KeyValue/Get", and is the value of the label `rpc`.
     pub const fn new(name: &'static str) -> MethodMetrics {
-        MethodMetrics { name, seconds: OnceLock::new(), codes: [const { OnceLock::new() }; CODE_NAMES.len()] }
+        MethodMetrics {
+            name,
+            seconds: OnceLock::new(),
+            codes: [const { OnceLock::new() }; CODE_NAMES.len()],
+            latency_counts: [const { AtomicU64::new(0) }; LATENCY_BUCKETS],
+            server_errors: AtomicU64::new(0),
+            client_errors: AtomicU64::new(0),
+        }
     }
 
     /// Returns the method's name.
@@ -50,6 +67,25 @@ impl MethodMetrics {
             .get_or_init(|| metrics::counter!("cirrus_requests_total", "rpc" => self.name, "code" => CODE_NAMES[index]))
             .increment(1);
         self.seconds().record(took.as_secs_f64());
+        self.latency_counts[((took.as_micros() | 1).ilog2() as usize).min(LATENCY_BUCKETS - 1)].fetch_add(1, Relaxed);
+        if code != OK && code != CANCELLED {
+            let errors = if SERVER_ERRORS.contains(&index) { &self.server_errors } else { &self.client_errors };
+            errors.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Returns what was recorded since this was last called.
+    pub(crate) fn take_sample(&self) -> MetricsSample {
+        let take = |count: &AtomicU64| count.swap(0, Relaxed);
+        let counts = self.latency_counts.each_ref().map(take);
+        let used = counts.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1);
+        MetricsSample {
+            requests: counts.iter().sum(),
+            server_errors: take(&self.server_errors),
+            client_errors: take(&self.client_errors),
+            latency_counts: counts[..used].to_vec(),
+            ..MetricsSample::default()
+        }
     }
 }
 

@@ -88,6 +88,7 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Re
     let audit = running.audit.clone();
     background.spawn(audit.clone().run());
     background.spawn(running.frontend.clone().follow_identity_provider());
+    background.spawn(running.frontend.clone().sample_metrics());
     gateway.open(running.frontend.clone());
     let (links, accepted_links) = mpsc::channel(1);
     background.spawn(peers::serve_links(node.replication().clone(), running.frontend.clone(), accepted_links));

@@ -109,6 +109,7 @@ unary!(read v1::ChangeTimersRequest => v1::ChangeTimersResponse, "/cirrus.v1.Pro
 unary!(read ListLibrariesRequest => ListLibrariesResponse, "/cirrus.v1.Procedures/ListLibraries", |_| Route::Catalog);
 unary!(read GetLibraryRequest => GetLibraryResponse, "/cirrus.v1.Procedures/GetLibrary", |_| Route::Catalog);
 unary!(read StatusRequest => StatusResponse, "/cirrus.v1.Cluster/Status", |_| Route::Any);
+unary!(read v1::GetMetricsRequest => v1::GetMetricsResponse, "/cirrus.v1.Cluster/GetMetrics", |_| Route::Any);
 // Changes to the cluster count as reads, since repeating one changes nothing more.
 unary!(read v1::AddNodeRequest => v1::AddNodeResponse, "/cirrus.v1.Cluster/AddNode", |_| Route::Catalog);
 unary!(read v1::DrainNodeRequest => v1::DrainNodeResponse, "/cirrus.v1.Cluster/DrainNode", |_| Route::Catalog);

@@ -293,6 +293,10 @@ impl Cluster for Service {
         Err(Status::unimplemented("not part of these tests"))
     }
 
+    async fn get_metrics(&self, _: Request<v1::GetMetricsRequest>) -> Answer<v1::GetMetricsResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
     async fn init_cluster(&self, _: Request<v1::InitClusterRequest>) -> Answer<v1::InitClusterResponse> {
         Err(Status::unimplemented("not part of these tests"))
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cirrus_proto::v1::{NodeStatus, ShardStatus, StatusResponse, StatusScope};
+use cirrus_proto::v1::{GetMetricsRequest, GetMetricsResponse, NodeStatus, ShardStatus, StatusResponse, StatusScope};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
 use cirrus_replication::Replication;
 use futures::future::join_all;
@@ -110,6 +110,20 @@ impl Surveyor {
         let others = join_all(asked).await.into_iter().flatten().collect();
         let first_shard_count = self.cluster.info().map_or(0, |membership| membership.first_shard_count);
         Survey { own: self.status.detailed_status(), first_shard_count, others }
+    }
+
+    /// Returns the id of each other node, and its metrics if it answers.
+    pub async fn metrics_of_others(&self, request: &GetMetricsRequest) -> Vec<(u64, Option<GetMetricsResponse>)> {
+        let others = self.cluster.members().into_values().filter(|node| node.node_id != self.cluster.node_id());
+        let asked = others.map(|node| async move {
+            if !self.replication.can_call(node.node_id) {
+                return (node.node_id, None);
+            }
+            let answer =
+                tokio::time::timeout(ANSWER_TIMEOUT, self.peers.metrics(&(&node).into(), request.clone())).await;
+            (node.node_id, answer.ok().and_then(Result::ok))
+        });
+        join_all(asked).await
     }
 
     /// Returns the facts for planning: those of a survey, and the schedules in this node's catalog.

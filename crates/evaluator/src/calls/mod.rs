@@ -7,6 +7,7 @@ mod log_book;
 mod quick_procedures;
 pub(crate) mod read_recorder;
 mod runner;
+mod version_counts;
 
 pub use self::controls::CallId;
 pub(crate) use self::controls::{CallControls, RuntimeId};

@@ -28,6 +28,7 @@ use super::library_scope::LibraryScope;
 use super::log_book::{LogBook, RunnerLines};
 use super::quick_procedures::QuickProcedures;
 use super::read_recorder::{ReadRecorder, Reads};
+use super::version_counts::VersionCounts;
 use crate::call_metrics::{CallMetrics, KnownProcedures};
 use crate::catalog::{CATALOG_WAIT, CatalogHandle, Found};
 use crate::databases::{CallDatabases, SqlCommands, database_message};
@@ -44,6 +45,7 @@ pub(crate) struct CallContext {
     pub(crate) limits: Limits,
     pub(crate) catalog: Arc<CatalogHandle>,
     pub(crate) procedures: Arc<KnownProcedures>,
+    pub(crate) versions: Arc<VersionCounts>,
     pub(crate) governor: Arc<Governor>,
     pub(crate) log_book: Arc<LogBook>,
     pub(crate) rights: Arc<Rights>,
@@ -60,6 +62,7 @@ pub(crate) struct CallRunner {
     governor: Arc<Governor>,
     rights: Arc<Rights>,
     metrics: CallMetrics,
+    versions: Arc<VersionCounts>,
     quick: QuickProcedures,
 }
 
@@ -74,6 +77,7 @@ impl CallRunner {
             governor: context.governor.clone(),
             rights: context.rights.clone(),
             metrics: CallMetrics::new(context.procedures.clone()),
+            versions: context.versions.clone(),
             quick: QuickProcedures::default(),
         }
     }
@@ -354,6 +358,9 @@ impl CallRunner {
             false => self.quick.record(&request.procedure, Some(took)),
         }
         self.metrics.record((library, function), request, &outcome, took, transaction.write_set_bytes());
+        if !request.dry_run {
+            self.versions.record(library, runnable.source.version, outcome.is_err());
+        }
         Ok(outcome?)
     }
 }

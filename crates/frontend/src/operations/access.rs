@@ -51,7 +51,7 @@ operations! {
 }
 
 /// Counts a request that names no data towards the quota of the token's user, if it has one.
-async fn charge_own_user(front: &Frontend, context: &RequestContext) -> Result<(), Failure> {
+pub(super) async fn charge_own_user(front: &Frontend, context: &RequestContext) -> Result<(), Failure> {
     if !context.caller.only_user.is_empty() {
         drop(
             Meter::new(front.node.evaluators(), &context.caller, &context.caller.only_user)

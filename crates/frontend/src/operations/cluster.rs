@@ -3,6 +3,7 @@
 use cirrus_access::Action;
 use cirrus_proto::v1;
 
+use super::access::charge_own_user;
 use crate::authorization::Need;
 use crate::metering::Meter;
 use crate::streams::verification;
@@ -22,6 +23,12 @@ operations! {
                 status.shards.iter_mut().for_each(|shard| shard.hot_users.clear());
             }
             Ok(status)
+        };
+    "Cluster/GetMetrics": v1::GetMetricsRequest => one v1::GetMetricsResponse, Need::Credentials,
+        |front, context, request| {
+            charge_own_user(front, context).await?;
+            let _permit = front.capacity.metrics.admit(context.share)?;
+            front.recent_metrics.get(request).await
         };
     "Cluster/Verify": v1::VerifyRequest => stream v1::VerifyResponse, Need::Right(Action::Cluster),
         |front, context, request| {

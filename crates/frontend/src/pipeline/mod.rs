@@ -29,6 +29,7 @@ use tracing::Instrument as _;
 
 use self::lane::Runner;
 use self::stream::{Bounds, Job, OpenPipeline, Outcome, Routing};
+pub(crate) use self::translate::METRICS;
 use self::translate::{Operation, ordered_read, response_of_ordered_read, response_of_reply};
 use crate::admission::Permit;
 use crate::context::RequestContext;

@@ -106,7 +106,7 @@ impl Operation {
 }
 
 /// The metrics of each kind of a pipeline's requests.
-pub(super) static METRICS: [MethodMetrics; 6] = [
+pub(crate) static METRICS: [MethodMetrics; 6] = [
     MethodMetrics::new("KeyValue/Pipeline/Get"),
     MethodMetrics::new("KeyValue/Pipeline/Put"),
     MethodMetrics::new("KeyValue/Pipeline/Delete"),

@@ -66,7 +66,7 @@ pub(super) fn all() -> HashMap<String, Method> {
             SqlPutSphivedbSettingsRequest,
             StatusRequest, AddNodeRequest, DrainNodeRequest, RemoveNodeRequest, SplitShardsRequest, GetPlanRequest,
             PauseMovesRequest, ListEventsRequest, GetSettingsRequest, ChangeSettingsRequest, FinalizeUpgradeRequest,
-            InitClusterRequest, RecoverRequest,
+            InitClusterRequest, RecoverRequest, GetMetricsRequest,
             HistoryGetRequest, HistoryQueryRequest,
             CreateBackupRequest, GetBackupStatusRequest, ScheduleBackupsRequest, StopBackupsRequest,
             GetAccessRequest, ChangeAccessRequest, CreateTokenRequest, TestAccessRequest, GetUsageRequest,

@@ -272,6 +272,9 @@ impl Cluster for FakeNode {
     async fn change_settings(&self, _: Request<v1::ChangeSettingsRequest>) -> Answer<v1::ChangeSettingsResponse> {
         unused()
     }
+    async fn get_metrics(&self, _: Request<v1::GetMetricsRequest>) -> Answer<v1::GetMetricsResponse> {
+        unused()
+    }
     async fn init_cluster(&self, _: Request<v1::InitClusterRequest>) -> Answer<v1::InitClusterResponse> {
         unused()
     }
