@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use cirrus_client::v1::{SqlMigration, SqlPutSchemaRequest};
 use cirrus_evaluator::databases::SchemasByDbname;
+use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_sql::{Migration, Schema};
 
@@ -42,14 +43,18 @@ pub(crate) fn beside(test_file: &Path) -> Result<SchemasByDbname, CommandError> 
     let directory = test_file.parent().unwrap_or(Path::new(""));
     let mut schemas = BTreeMap::new();
     for SqlPutSchemaRequest { dbname, ddl, migrations, .. } in read(directory)? {
-        let migration = |one: SqlMigration| Migration { number: one.number, sql: one.sql, on_new: one.on_new };
-        let migrations = migrations.into_iter().map(migration).collect();
-        let schema = Schema::declare(1, &ddl, migrations, &SqlLimits::DEFAULT).map_err(|failure| {
+        let schema = declare(&ddl, migrations).map_err(|failure| {
             CommandError::local(at(&directory.join("schemas").join(format!("{dbname}.sql")), failure.message))
         })?;
-        schemas.insert(dbname, Arc::new(schema));
+        schemas.insert(dbname, schema);
     }
     Ok(Arc::new(schemas))
+}
+
+/// Compiles a schema for tests, whose databases are all new.
+pub(crate) fn declare(ddl: &str, migrations: Vec<SqlMigration>) -> Result<Arc<Schema>, Failure> {
+    let migration = |one: SqlMigration| Migration { number: one.number, sql: one.sql, on_new: one.on_new };
+    Schema::declare(1, ddl, migrations.into_iter().map(migration).collect(), &SqlLimits::DEFAULT).map(Arc::new)
 }
 
 /// Returns the `.sql` files of a directory, sorted by name.

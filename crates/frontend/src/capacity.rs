@@ -22,6 +22,7 @@ pub(crate) struct Capacity {
     pub(crate) past: Admission,
     pub(crate) restores: Admission,
     pub(crate) verifications: Admission,
+    pub(crate) library_tests: Admission,
     pub(crate) log_subscribers: Admission,
     pub(crate) audit_subscribers: Admission,
     pub(crate) metrics: Admission,
@@ -46,6 +47,7 @@ impl Capacity {
             restores: Admission::new("restores", 1),
             // More would not be faster, because a node hashes only one replica at a time.
             verifications: Admission::new("verifications", 1),
+            library_tests: Admission::new("test runs", 1),
             log_subscribers: Admission::new("log followers", settings.log_subscribers),
             audit_subscribers: Admission::new("audit followers", AUDIT_SUBSCRIBERS_MAX),
             metrics: Admission::new("reads of metrics", READS_OF_METRICS_MAX),

@@ -37,6 +37,7 @@ mod sphivedb;
 mod telemetry;
 
 pub use cirrus_cluster::{DATA_FORMAT, directory_owner, doctor};
+pub use cirrus_frontend::TEST_WORKER_ARGUMENT;
 pub use cirrus_security::fuzz_audit_file;
 pub use config::{ConfigError, Flags, Scheduling, ServerConfig};
 pub use error::ServeError;

@@ -2,6 +2,7 @@
 
 mod json;
 mod text;
+pub(crate) mod worker;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

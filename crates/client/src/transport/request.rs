@@ -108,6 +108,8 @@ unary!(read v1::ListTimersRequest => v1::ListTimersResponse, "/cirrus.v1.Procedu
 unary!(read v1::ChangeTimersRequest => v1::ChangeTimersResponse, "/cirrus.v1.Procedures/ChangeTimers", |_| Route::Any);
 unary!(read ListLibrariesRequest => ListLibrariesResponse, "/cirrus.v1.Procedures/ListLibraries", |_| Route::Catalog);
 unary!(read GetLibraryRequest => GetLibraryResponse, "/cirrus.v1.Procedures/GetLibrary", |_| Route::Catalog);
+unary!(read v1::LintLibraryRequest => v1::LintLibraryResponse, "/cirrus.v1.Procedures/LintLibrary", |_| Route::Any);
+unary!(slow v1::TestLibraryRequest => v1::TestLibraryResponse, "/cirrus.v1.Procedures/TestLibrary");
 unary!(read StatusRequest => StatusResponse, "/cirrus.v1.Cluster/Status", |_| Route::Any);
 unary!(read v1::GetMetricsRequest => v1::GetMetricsResponse, "/cirrus.v1.Cluster/GetMetrics", |_| Route::Any);
 // Changes to the cluster count as reads, since repeating one changes nothing more.

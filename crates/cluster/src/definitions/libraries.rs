@@ -8,15 +8,16 @@
 use bytes::Bytes;
 use cirrus_devtools::Warning;
 use cirrus_machine::threads;
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{query, query_result, reply};
 use cirrus_proto::v1::{
     ActivateLibraryRequest, ActivateLibraryResponse, DeleteLibraryRequest, DeleteLibraryResponse, GetLibraryRequest,
-    GetLibraryResponse, LintWarning, ListLibrariesRequest, ListLibrariesResponse, ListLibraryVersionsRequest,
-    ListLibraryVersionsResponse, RollbackLibraryRequest, RollbackLibraryResponse, SetLibraryLimitsRequest,
-    SetLibraryLimitsResponse, UploadLibraryRequest, UploadLibraryResponse,
+    GetLibraryResponse, LintLibraryRequest, LintLibraryResponse, LintWarning, ListLibrariesRequest,
+    ListLibrariesResponse, ListLibraryVersionsRequest, ListLibraryVersionsResponse, RollbackLibraryRequest,
+    RollbackLibraryResponse, SetLibraryLimitsRequest, SetLibraryLimitsResponse, UploadLibraryRequest,
+    UploadLibraryResponse,
 };
+use cirrus_proto::{Failure, Reason};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -38,9 +39,38 @@ impl Definitions {
         let source = request.source.clone();
         match self.router.change_and_fence(Kind::UploadLibrary(request), deadline).await? {
             Some(reply::Kind::UploadLibrary(response)) => {
-                Ok(UploadLibraryResponse { warnings: lint_warnings(source).await, ..response })
+                Ok(UploadLibraryResponse { warnings: lint_warnings(source, false).await, ..response })
             }
             other => Err(unexpected(other)),
+        }
+    }
+
+    /// Returns the warnings for a source, and stores nothing.
+    ///
+    /// # Errors
+    /// LIBRARY_TOO_LARGE; DEADLINE_EXCEEDED if other sources have kept the linter busy.
+    pub async fn lint_library(
+        &self,
+        request: LintLibraryRequest,
+        deadline: Instant,
+    ) -> Result<LintLibraryResponse, Failure> {
+        self.check_source("source", &request.source)?;
+        match tokio::time::timeout_at(deadline, lint_warnings(request.source, request.is_test)).await {
+            Ok(warnings) => Ok(LintLibraryResponse { warnings }),
+            Err(_) => Err(Failure::new(Reason::DeadlineExceeded, "the source was not linted before the deadline")),
+        }
+    }
+
+    /// Checks the length of a source that is not uploaded.
+    ///
+    /// # Errors
+    /// LIBRARY_TOO_LARGE.
+    pub fn check_source(&self, field: &str, source: &[u8]) -> Result<(), Failure> {
+        match self.cluster.limits().library_bytes {
+            limit if source.len() > limit => {
+                Err(Failure::too_large(Reason::LibraryTooLarge, field, source.len(), limit))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -153,10 +183,15 @@ impl Definitions {
 /// Allows one lint run at a time, since each needs several megabytes of memory and keeps a processor busy.
 static LINTING: Semaphore = Semaphore::const_new(1);
 
-async fn lint_warnings(source: Bytes) -> Vec<LintWarning> {
+async fn lint_warnings(source: Bytes, is_test: bool) -> Vec<LintWarning> {
     // This cannot fail, since the semaphore is never closed.
-    let _permit = LINTING.acquire().await;
-    let warnings = threads::spawn_blocking(move || cirrus_devtools::lint(&source)).await;
+    let permit = LINTING.acquire().await;
+    let lint = move || {
+        // The thread keeps the permit, even if the client leaves.
+        let _permit = permit;
+        if is_test { cirrus_devtools::lint_test(&source) } else { cirrus_devtools::lint(&source) }
+    };
+    let warnings = threads::spawn_blocking(lint).await;
     // The linter does not panic, so its task only fails if the node is stopping.
     let warnings = warnings.unwrap_or_default().into_iter();
     let message = |warning: Warning| LintWarning {

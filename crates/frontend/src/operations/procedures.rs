@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::authorization::Need;
 use crate::context::RequestContext;
+use crate::library_tests;
 use crate::shards::Shards;
 use crate::streams::logs;
 
@@ -20,6 +21,13 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 operations! {
     "Procedures/UploadLibrary": v1::UploadLibraryRequest => one v1::UploadLibraryResponse, Need::Right(Action::Upload),
         |front, context, request| front.node.definitions().upload_library(request, context.deadline).await;
+    "Procedures/LintLibrary": v1::LintLibraryRequest => one v1::LintLibraryResponse, Need::RightToLook(Action::Upload),
+        |front, context, request| front.node.definitions().lint_library(request, context.deadline).await;
+    "Procedures/TestLibrary": v1::TestLibraryRequest => one v1::TestLibraryResponse, Need::Right(Action::Upload),
+        |front, context, request| {
+            let _permit = front.capacity.library_tests.admit(context.share)?;
+            front.stopping.or(library_tests::run(front.node.definitions(), request, context.deadline)).await
+        };
     "Procedures/ActivateLibrary": v1::ActivateLibraryRequest => one v1::ActivateLibraryResponse, Need::Right(Action::Upload),
         |front, context, request| front.node.definitions().activate_library(request, context.deadline).await;
     "Procedures/RollbackLibrary": v1::RollbackLibraryRequest => one v1::RollbackLibraryResponse, Need::Right(Action::Upload),

@@ -60,7 +60,7 @@ pub(super) fn all() -> HashMap<String, Method> {
             UploadLibraryRequest, ActivateLibraryRequest, RollbackLibraryRequest, SetLibraryLimitsRequest,
             ListLibrariesRequest, ListLibraryVersionsRequest, GetLibraryRequest, DeleteLibraryRequest, CallRequest,
             ListRunningCallsRequest, KillCallRequest, ScheduleProcedureRequest, ListSchedulesRequest,
-            DeleteScheduleRequest, ListTimersRequest, ChangeTimersRequest,
+            DeleteScheduleRequest, ListTimersRequest, ChangeTimersRequest, LintLibraryRequest, TestLibraryRequest,
             SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlDescribeRequest, SqlListRequest,
             SqlPutSchemaRequest, SqlGetSchemaRequest, SqlListSchemasRequest, SqlSchemaStatusRequest,
             SqlPutSphivedbSettingsRequest,

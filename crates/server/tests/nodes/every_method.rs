@@ -43,7 +43,7 @@ const FOR_NO_SINGLE_USER: &str = "Sql/List,\
     Procedures/ListLibraryVersions,Procedures/GetLibrary,Procedures/DeleteLibrary,\
     Procedures/ListRunningCalls,Procedures/FollowLogs,Procedures/KillCall,\
     Procedures/ScheduleProcedure,Procedures/ListSchedules,Procedures/DeleteSchedule,\
-    Procedures/ListTimers,Procedures/ChangeTimers,\
+    Procedures/ListTimers,Procedures/ChangeTimers,Procedures/LintLibrary,Procedures/TestLibrary,\
     Security/GetSecurityStatus,Security/InviteNode,Security/IssueCertificate,\
     Security/RotateAuthority,Security/RotateClusterKeys,Security/ForgetClusterKey,\
     Security/EraseUsers,Sql/PutSchema,Sql/GetSchema,\

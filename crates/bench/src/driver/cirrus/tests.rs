@@ -235,6 +235,12 @@ impl Procedures for FakeNode {
     async fn change_timers(&self, _: Request<v1::ChangeTimersRequest>) -> Answer<v1::ChangeTimersResponse> {
         unused()
     }
+    async fn lint_library(&self, _: Request<v1::LintLibraryRequest>) -> Answer<v1::LintLibraryResponse> {
+        unused()
+    }
+    async fn test_library(&self, _: Request<v1::TestLibraryRequest>) -> Answer<v1::TestLibraryResponse> {
+        unused()
+    }
     async fn delete_library(&self, _: Request<v1::DeleteLibraryRequest>) -> Answer<v1::DeleteLibraryResponse> {
         unused()
     }
