@@ -41,6 +41,7 @@ pub use cirrus_frontend::TEST_WORKER_ARGUMENT;
 pub use cirrus_security::fuzz_audit_file;
 pub use config::{ConfigError, Flags, Scheduling, ServerConfig};
 pub use error::ServeError;
+pub use http::console::ConsoleFiles;
 pub use http::fuzz_address;
 pub use serve::{http_routes, run};
 pub use simulated::SimulatedNode;

@@ -16,6 +16,7 @@ use tonic_health::server::HealthReporter;
 
 use crate::config::{ServerConfig, validation};
 use crate::error::ServeError;
+use crate::http::console::{self, Console, ConsoleFiles};
 use crate::http::{self, Gateway, HttpHosts};
 use crate::lifecycle::running::Running;
 use crate::lifecycle::stop::Stop;
@@ -34,7 +35,11 @@ const HTTP_REQUESTS_MAX: usize = HTTP_CONNECTIONS_MAX - 64;
 ///
 /// # Errors
 /// Fails if the node cannot start. Only the probes report other problems.
-pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Result<(), ServeError> {
+pub async fn run(
+    config: ServerConfig,
+    console: ConsoleFiles,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), ServeError> {
     validation::validate(&config)?;
     let traces = Traces::start(&config)?;
     let reopening = logging::initialise(&config.log, traces.as_ref())?;
@@ -73,6 +78,7 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Re
     };
     let router = http::probes::router(stop.state.subscribe(), recorder.clone())
         .merge(for_pages)
+        .merge(console::router(Console { files: console, needs_tls: tls.is_some() && !config.insecure }))
         .merge(sphivedb::router(gateway.clone(), config.sql.http_body_bytes));
     background.spawn(http::serve(http_connections, tls.clone(), http_address, router));
 
@@ -120,8 +126,14 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> Re
 
 /// Returns the method and the path of every route of the HTTP listener, from the tables from which its router is built.
 pub fn http_routes() -> Vec<(&'static str, &'static str)> {
-    [http::probes::routes().list(), http::api::routes().list(), grpc::web::routes().list(), sphivedb::routes().list()]
-        .concat()
+    [
+        http::probes::routes().list(),
+        console::routes().list(),
+        http::api::routes().list(),
+        grpc::web::routes().list(),
+        sphivedb::routes().list(),
+    ]
+    .concat()
 }
 
 async fn listen(address: &str) -> Result<(TcpListener, SocketAddr), ServeError> {

@@ -107,7 +107,8 @@ async fn serve(config: ServerConfig, exit_with_parent: bool) -> Outcome {
             },
         }
     };
-    cirrus_server::run(config, stop).await.map_err(|error| CommandError::local(error.to_string()))?;
+    let console: cirrus_server::ConsoleFiles = include!(concat!(env!("OUT_DIR"), "/console.rs"));
+    cirrus_server::run(config, console, stop).await.map_err(|error| CommandError::local(error.to_string()))?;
     Ok(ExitCode::SUCCESS)
 }
 

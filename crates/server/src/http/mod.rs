@@ -1,10 +1,11 @@
-//! HTTP: metrics and probes (`probes`), and the public API for clients without gRPC (`api`). gRPC-Web and SPHiveDB's protocol share
-//! the listener.
+//! HTTP: metrics and probes (`probes`), the console's files, and the public API for clients without gRPC (`api`). gRPC-Web and SPHiveDB's
+//! protocol share the listener.
 
 pub(crate) mod api;
 mod bodies;
 mod calls;
 mod conditions;
+pub(crate) mod console;
 mod conversion;
 pub(crate) mod cors;
 mod events;
@@ -114,10 +115,14 @@ async fn follow(
     }
     // HTTP/1 answers one request at a time, so all its requests can have the same number.
     let (origin, busy) = (state.origin(0), Busy(state));
-    next.run(request)
-        .await
-        .map(|body| Body::new(Answer { body: CountedBody::new(body, Some(origin)), _until_sent: busy }))
+    let response = next.run(request).await;
+    let origin = response.extensions().get::<StaticBody>().is_none().then_some(origin);
+    response.map(|body| Body::new(Answer { body: CountedBody::new(body, origin), _until_sent: busy }))
 }
+
+/// Marks an answer that is a part of the program, and takes no memory. If it counted, strangers could use up the clients' budget.
+#[derive(Clone, Copy)]
+struct StaticBody;
 
 /// The body of an answer, with a value that is dropped once the answer has been sent or the client has left.
 struct Answer<B, T> {

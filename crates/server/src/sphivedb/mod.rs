@@ -33,7 +33,8 @@ pub(crate) struct Endpoint {
 }
 
 pub(crate) fn routes() -> Routes<Arc<Endpoint>> {
-    Routes::new().post("/sphivedb", serve)
+    // The fallback serves all other paths, but not the one that the console has for GET.
+    Routes::new().post("/sphivedb", serve).post("/", serve)
 }
 
 pub(crate) fn router(gateway: Arc<Gateway>, body_bytes_max: usize) -> Router {

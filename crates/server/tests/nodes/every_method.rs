@@ -26,7 +26,7 @@ use super::{BOUND, Node, put};
 /// Need no credentials.
 const OPEN: &str = "Security/Enroll,grpc.health.v1.Health/Check,grpc.health.v1.Health/Watch,\
     grpc.reflection.v1.ServerReflection/ServerReflectionInfo,grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo,\
-    GET /metrics,GET /livez,GET /readyz,GET /v1/openapi.json";
+    GET /metrics,GET /livez,GET /readyz,GET /v1/openapi.json,GET /,GET /console/{file}";
 /// Need credentials, but no right.
 const FOR_EVERY_ACCOUNT: &str = "Cluster/Status,Cluster/GetMetrics,Access/CreateToken,Access/TestAccess,GET /v1/status";
 /// Need a right that no token for one user can have, so there is no user whose quota they could use.
@@ -125,7 +125,9 @@ fn request(method: &str, user: &str) -> Option<Request> {
             let framed = [&[0, 0, 0, 0, get.encoded_len() as u8][..], &get.encode_to_vec()].concat();
             return http("POST /cirrus.v1.KeyValue/Get".to_owned(), std::str::from_utf8(&framed).unwrap());
         }
-        "POST /sphivedb" | "POST /any-other-path" => return http(method.to_owned(), &sphivedb_call(user, "SELECT 1")),
+        "POST /sphivedb" | "POST /" | "POST /any-other-path" => {
+            return http(method.to_owned(), &sphivedb_call(user, "SELECT 1"));
+        }
         _ if ![OPEN, FOR_EVERY_ACCOUNT, FOR_NO_SINGLE_USER].iter().any(|list| is_in(list, method)) => return None,
         _ if method.contains(' ') => return http(method.to_owned(), ""),
         _ => Vec::new(),

@@ -71,7 +71,7 @@ async fn start_with(node_id: u64, join: Vec<String>, config: ServerConfig) -> No
         ..config
     };
     let (stop, stopped) = oneshot::channel();
-    let running = tokio::spawn(cirrus_server::run(config, async move { drop(stopped.await) }));
+    let running = tokio::spawn(cirrus_server::run(config, &[], async move { drop(stopped.await) }));
     let channel = Channel::from_shared(format!("http://{address}")).unwrap().connect_lazy();
     let mut health = HealthClient::new(channel.clone());
     let deadline = Instant::now() + BOUND;

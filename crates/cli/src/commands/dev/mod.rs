@@ -185,6 +185,7 @@ fn announce(
     format: Format,
 ) -> std::io::Result<()> {
     let endpoints: Vec<&str> = plans.iter().map(|plan| plan.address.as_str()).collect();
+    let console = format!("{}://{}/", if admin.is_some() { "https" } else { "http" }, plans[0].http_address);
     match format {
         Format::Json => {
             let nodes = plans.iter().zip(pids).map(|(plan, pid)| {
@@ -198,7 +199,7 @@ fn announce(
             });
             let nodes: Vec<_> = nodes.collect();
             output::json(
-                &json!({ "ready": true, "shards": shards, "endpoints": endpoints, "credentials": admin, "nodes": nodes }),
+                &json!({ "ready": true, "shards": shards, "endpoints": endpoints, "console": console, "credentials": admin, "nodes": nodes }),
             )
         }
         Format::Table => {
@@ -212,6 +213,8 @@ fn announce(
             let who =
                 if is_listed { "Your `cirrus` commands find this cluster. Other programs need" } else { "To use it" };
             output::line(format!("\n{who}:\nexport CIRRUS_ENDPOINTS={}{credentials}\n", endpoints.join(",")))?;
+            let login = if admin.is_some() { " (sign in with a token from `cirrus token create`)" } else { "" };
+            output::line(format!("Console: {console}{login}\n"))?;
             output::line(format!(
                 "ready: {}, {}; Ctrl-C stops the cluster",
                 counted(plans.len(), "node"),
