@@ -56,6 +56,9 @@ pub struct KvArgs {
     /// Keep this many watchers open on one node, of prefixes that nobody writes (Cirrus only).
     #[arg(long, default_value_t = 0, value_parser = RangedU64ValueParser::<usize>::new().range(0..=1_000_000))]
     pub idle_watchers: usize,
+    /// Keep this many live queries open on one node, each on the database of another user whom nobody writes (Cirrus only).
+    #[arg(long, default_value_t = 0, value_parser = RangedU64ValueParser::<usize>::new().range(0..=1_000_000))]
+    pub idle_live_queries: usize,
     /// The share of gets in `--op mixed`, in percent.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub get_percent: u8,

@@ -150,8 +150,8 @@ fn runtime(threads: usize) -> anyhow::Result<tokio::runtime::Runtime> {
 async fn measure_target(args: &KvArgs, target: Target) -> anyhow::Result<Report> {
     target.system.require_support(args.operation, args.mode)?;
     anyhow::ensure!(
-        args.idle_watchers == 0 || target.system == System::Cirrus,
-        "--idle-watchers: only for Cirrus, not {}",
+        args.idle_watchers + args.idle_live_queries == 0 || target.system == System::Cirrus,
+        "--idle-watchers and --idle-live-queries: only for Cirrus, not {}",
         target.system
     );
     let plan = load::Plan::new(args)?;

@@ -86,12 +86,13 @@ pub(crate) async fn run_pipelined(driver: &CirrusDriver, plan: &Plan, in_flight:
     drive(driver, plan, sessions, move |session, work| ask_by_window(session, work, in_flight)).await
 }
 
-/// Runs any operation on Cirrus, beside the idle watchers that the arguments ask for.
+/// Runs any operation on Cirrus, beside the idle watchers and live queries that the arguments ask for.
 pub(crate) async fn run_on_cirrus(driver: &CirrusDriver, plan: &Plan, args: &KvArgs) -> anyhow::Result<Measurement> {
     if plan.stores_keys {
         store_pipelined(driver, plan).await.context(STORING)?;
     }
     let (plan, idle) = (&Plan { stores_keys: false, ..plan.clone() }, driver.idle_watchers(args.idle_watchers).await?);
+    let live = driver.idle_live_queries(args.idle_live_queries).await?;
     let mut measurement = match args.mode {
         Mode::Unary if plan.operation == Operation::Watch => {
             driver.measure_watchers(plan.clients, plan.source(0).put_of(0).1, plan.warmup, plan.length).await?
@@ -100,6 +101,7 @@ pub(crate) async fn run_on_cirrus(driver: &CirrusDriver, plan: &Plan, args: &KvA
         Mode::Pipeline => run_pipelined(driver, plan, args.window).await?,
     };
     idle.note_errors(&mut measurement.notes);
+    live.note_errors(&mut measurement.notes);
     Ok(measurement)
 }
 

@@ -37,6 +37,9 @@ pub struct Report {
     /// Number of watchers that were open meanwhile, and saw no change.
     #[serde(default)]
     pub idle_watchers: usize,
+    /// The same for live queries.
+    #[serde(default)]
+    pub idle_live_queries: usize,
     /// Number of different keys.
     pub keys: u64,
     /// Size of each value, in bytes.
@@ -105,6 +108,7 @@ impl Report {
             clients: args.clients,
             window: if args.mode == Mode::Pipeline { args.window } else { 1 },
             idle_watchers: args.idle_watchers,
+            idle_live_queries: args.idle_live_queries,
             keys: args.keys,
             value_bytes: args.value_bytes,
             seconds,
@@ -165,6 +169,9 @@ impl fmt::Display for Report {
         )?;
         if self.idle_watchers > 0 {
             write!(f, " · {} idle watchers", thousands(self.idle_watchers as f64))?;
+        }
+        if self.idle_live_queries > 0 {
+            write!(f, " · {} idle live queries", thousands(self.idle_live_queries as f64))?;
         }
         if let Some(processors) = self.generator_processors {
             write!(f, " · the load generator used {processors:.2} processors")?;

@@ -12,7 +12,9 @@ async fn without_an_error() -> TestResult {
         // It runs for several seconds, because one write on a busy machine may take a second.
         let small =
             ["--clients", "2", "--keys", "200", "--idle-watchers", "3", "--seconds", "4", "--warmup-seconds", "0"];
-        let report = cirrus.json(&[&["bench", "kv", "--op", operation][..], &small].concat()).await?;
+        let report = cirrus
+            .json(&[&["bench", "kv", "--op", operation, "--idle-live-queries", "2"][..], &small].concat())
+            .await?;
         ensure!(report["operations"].as_u64() > Some(0) && report["errors"] == serde_json::json!({}), "{report}");
         Ok(())
     };

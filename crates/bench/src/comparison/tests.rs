@@ -8,6 +8,7 @@ fn report(system: System, mode: Mode, clients: usize, throughput_per_second: f64
     Report {
         baseline: None,
         idle_watchers: 0,
+        idle_live_queries: 0,
         system,
         endpoints: vec!["a:1".to_owned()],
         operation: Operation::Put,

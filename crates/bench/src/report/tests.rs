@@ -6,6 +6,7 @@ fn report() -> Report {
     Report {
         baseline: None,
         idle_watchers: 0,
+        idle_live_queries: 0,
         system: System::Etcd,
         endpoints: vec!["127.0.0.1:2379".to_owned()],
         operation: Operation::Put,

@@ -440,6 +440,7 @@ async fn measure(world: &World, operation: Operation, mode: Mode) -> Report {
         keys: 100,
         skip_load: false,
         idle_watchers: 0,
+        idle_live_queries: 0,
         get_percent: 50,
         target: None,
         mode,

@@ -1,4 +1,4 @@
-//! Watchers, which are all on the cluster's first node: idle ones beside another load, or those that `--op watch` measures.
+//! Watchers and live queries, which are all on the cluster's first node: idle ones beside another load, or those that `--op watch` measures.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,9 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::key_value_client::KeyValueClient;
-use cirrus_proto::v1::{WatchRequest, WatchResponse};
+use cirrus_proto::v1::live_client::LiveClient;
+use cirrus_proto::v1::subscribe_response::Outcome;
+use cirrus_proto::v1::{self, SubscribeResponse, WatchRequest, WatchResponse};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::task::JoinSet;
 use tonic::Streaming;
@@ -26,7 +28,7 @@ const DELIVERY_MAX: Duration = Duration::from_secs(5);
 
 type Stream = Streaming<WatchResponse>;
 
-/// Watchers of prefixes that nobody writes. Dropping this ends them.
+/// Watchers or live queries of data that nobody writes. Dropping this ends them.
 pub(crate) struct IdleWatchers(JoinSet<OperationError>);
 
 impl IdleWatchers {
@@ -50,17 +52,75 @@ async fn next_change(stream: &mut Stream) -> Result<(), OperationError> {
     }
 }
 
+/// Waits for a live query's next outcome.
+async fn next_outcome(stream: &mut Streaming<SubscribeResponse>) -> anyhow::Result<Outcome> {
+    loop {
+        if let Some(outcome) = stream.message().await?.context("the node ended a live query")?.outcome {
+            return Ok(outcome);
+        }
+    }
+}
+
 impl CirrusDriver {
+    /// Returns a connection for each of so many streams.
+    fn for_streams(&self, count: usize) -> anyhow::Result<Vec<Connection>> {
+        let (address, _) = self.channels.first().context("the cluster has no node")?;
+        let channels = grpc::connections(&self.config.connector, address, count.div_ceil(STREAMS_PER_CONNECTION))?;
+        Ok(channels
+            .into_iter()
+            .cycle()
+            .take(count)
+            .map(|channel| Connection::new(channel, self.config.authorization.clone()))
+            .collect())
+    }
+
+    /// Creates a user's database, opens a stream with one query on it, as that user's page would, and waits for the result.
+    async fn subscribe(&self, number: usize, connection: Connection) -> anyhow::Result<Streaming<SubscribeResponse>> {
+        let database = Some(v1::SqlDatabase {
+            dbfile: 0,
+            user: format!("bench/live/{number}").into(),
+            dbname: "bench_live".into(),
+        });
+        let one = |sql: &str| vec![v1::SqlStatement { sql: sql.to_owned(), ..Default::default() }];
+        let statements = one("CREATE TABLE IF NOT EXISTS notes AS SELECT 'first' AS text");
+        self.client
+            .raw()
+            .send(v1::SqlExecuteRequest { database: database.clone(), statements, request_id: None })
+            .await?;
+        let query = v1::SqlQueryRequest { database, statements: one("SELECT text FROM notes"), consistency: 0 };
+        let queries = vec![v1::LiveQuery { query: Some(v1::live_query::Query::Sql(query)), ..Default::default() }];
+        let mut stream = LiveClient::new(connection).subscribe(v1::SubscribeRequest { queries }).await?.into_inner();
+        match next_outcome(&mut stream).await? {
+            Outcome::Sql(_) => Ok(stream),
+            other => anyhow::bail!("a live query got {other:?}"),
+        }
+    }
+
+    pub(crate) async fn idle_live_queries(&self, count: usize) -> anyhow::Result<IdleWatchers> {
+        let connections = self.for_streams(count)?.into_iter().enumerate();
+        let opening: Vec<_> = connections.map(|(number, connection)| self.subscribe(number, connection)).collect();
+        let streams: Vec<_> = futures::stream::iter(opening)
+            .buffered(CONNECTS_AT_ONCE)
+            .try_collect()
+            .await
+            .context("opening the live queries")?;
+        let idling = streams.into_iter().map(|mut stream| async move {
+            match next_outcome(&mut stream).await {
+                Ok(outcome) => OperationError::new("UNEXPECTED_ANSWER", format!("an idle live query got {outcome:?}")),
+                Err(error) => OperationError::new("BROKEN", error),
+            }
+        });
+        Ok(IdleWatchers(idling.collect()))
+    }
+
     /// Opens a watch for each prefix, and waits until all are established.
     async fn watch(&self, prefixes: Vec<String>) -> anyhow::Result<Vec<Stream>> {
-        let (address, _) = self.channels.first().context("the cluster has no node")?;
-        let channels =
-            grpc::connections(&self.config.connector, address, prefixes.len().div_ceil(STREAMS_PER_CONNECTION))?;
+        let connections = self.for_streams(prefixes.len())?;
         let opening: Vec<_> = prefixes
             .into_iter()
-            .zip(channels.into_iter().cycle())
-            .map(|(prefix, channel)| {
-                let mut stub = KeyValueClient::new(Connection::new(channel, self.config.authorization.clone()));
+            .zip(connections)
+            .map(|(prefix, connection)| {
+                let mut stub = KeyValueClient::new(connection);
                 async move {
                     let mut stream =
                         stub.watch(WatchRequest { prefix: prefix.into(), ..Default::default() }).await?.into_inner();

@@ -125,6 +125,7 @@ fn arguments(operation: Operation, address: &str) -> KvArgs {
         keys: 10,
         skip_load: false,
         idle_watchers: 0,
+        idle_live_queries: 0,
         get_percent: 50,
         target: Some(Target { system: crate::System::Memcached, endpoints: vec![address.to_owned()] }),
         mode: Mode::Unary,
