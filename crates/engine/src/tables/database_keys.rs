@@ -10,6 +10,8 @@
 //! Numbers are 4 bytes and sets 8, big-endian. In a string, each byte 0 is followed by a byte 255, and the bytes 0 and 1 mark the end.
 //! Strings may therefore contain any bytes, and are sorted byte by byte. A string comes before longer ones that begin with it.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use cirrus_proto::v1::SlotRange;
 
@@ -91,6 +93,15 @@ pub fn database_of_page(key: &[u8]) -> Option<DatabaseId> {
     matches!((kind, rest.len()), (PAGES, 4) | (PAGES_OF_SETS, 12)).then_some(id)
 }
 
+/// Returns the user of an entry's key, and with `with_pages` also that of a page's. Each read and write of a database asks this, so it
+/// allocates only for names with a byte 0.
+pub(super) fn user_of_key(key: &[u8], with_pages: bool) -> Option<Cow<'_, [u8]>> {
+    let (user, rest) = unescape_borrowed(key.get(5..)?)?;
+    let (_, rest) = unescape_borrowed(rest).filter(|(dbname, _)| str::from_utf8(dbname).is_ok())?;
+    matches!((key[0], rest.len(), with_pages), (ENTRIES, 0, _) | (PAGES, 4, true) | (PAGES_OF_SETS, 12, true))
+        .then_some(user)
+}
+
 /// Returns the slot of the database to which an entry or a page belongs.
 pub fn slot_of_key(key: &[u8]) -> Option<SlotRange> {
     Some(SlotRange::of_user(&parse(key.get(1..)?)?.0.user))
@@ -126,6 +137,13 @@ fn escape(into: &mut Vec<u8>, text: &[u8]) {
         if byte == 0 {
             into.push(ESCAPED);
         }
+    }
+}
+
+fn unescape_borrowed(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
+    match bytes.split_at(bytes.iter().position(|byte| *byte == 0)?) {
+        (text, [0, END, rest @ ..]) => Some((text.into(), rest)),
+        _ => unescape(bytes).map(|(text, rest)| (text.into(), rest)),
     }
 }
 
@@ -190,6 +208,18 @@ mod tests {
     fn broken_keys_name_no_database() {
         for broken in [&b""[..], &[1], &[1, 0, 0, 0, 0], &[1, 0, 0, 0, 0, 7, 0], &[2, 0, 0, 0, 0, 7, 0, 1, 7, 0, 1]] {
             assert_eq!(database_of_entry(broken), None, "{broken:?}");
+        }
+    }
+
+    #[test]
+    fn entries_and_pages_name_their_user_whatever_its_bytes() {
+        for user in [&b"ada"[..], b"a\0\x01", b"\0"] {
+            let id = DatabaseId::new(1, user.to_vec(), "no\0tes");
+            assert_eq!(user_of_key(&entry_key(&id), false).as_deref(), Some(user));
+            for page in [0, 7].map(|set| page_key(&page_prefix(&id, set), 1)) {
+                assert_eq!((user_of_key(&page, true).as_deref(), user_of_key(&page, false)), (Some(user), None));
+            }
+            assert_eq!(user_of_key(&set_record_key(&id, 7), true), None);
         }
     }
 }

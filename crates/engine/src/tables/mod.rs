@@ -190,10 +190,7 @@ pub fn owner_of(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'_, [u
         UserData::Databases if timer_keys::is_timer_entry(table, key) => {
             timer_keys::user_of_key(key).filter(|_| with_pages).map(Cow::Owned)
         }
-        UserData::Databases => {
-            let of_page = || database_keys::database_of_page(key).filter(|_| with_pages);
-            Some(Vec::from(database_keys::database_of_entry(key).or_else(of_page)?.user).into())
-        }
+        UserData::Databases => database_keys::user_of_key(key, with_pages),
     }
 }
 
