@@ -1,0 +1,44 @@
+// Who uses the console. Rights only decide what the page offers: the node checks every request itself.
+import { Cirrus, CirrusError, type CirrusOptions } from "cirrus-db";
+import { Access, type TestAccessResponse } from "cirrus-db/v1/access";
+import { createContext } from "preact";
+import { useContext } from "preact/hooks";
+
+const TOKEN = "cirrus.token";
+const TOKEN_TTL_MS = 8n * 3_600_000n;
+const RIGHTS = ["upload", "cluster", "backup", "audit", "access"] as const;
+export type Right = (typeof RIGHTS)[number];
+
+export interface Session {
+  identity: TestAccessResponse;
+  may: Record<Right, boolean>;
+}
+
+const connect = (options: Partial<CirrusOptions>) => new Cirrus({ endpoints: [new URL(".", location.href).href], ...options });
+const token = sessionStorage.getItem(TOKEN) ?? undefined;
+
+/** Signing in or out loads the page again, so that nothing of the last caller stays in memory. */
+export const db = connect({ token, attemptTimeoutMs: 10_000 });
+export const hasToken = token !== undefined;
+export const SessionContext = createContext<Session | undefined>(undefined);
+export const useSession = (): Session => useContext(SessionContext)!;
+export const hasReason = (error: unknown, reason: string): boolean => error instanceof CirrusError && error.reason === reason;
+
+export async function loadSession(): Promise<Session> {
+  const identity = await db.raw.send(Access.method.testAccess, {});
+  const rights = RIGHTS.map(async (action) => [action, (await db.raw.send(Access.method.testAccess, { action })).allowed]);
+  return { identity, may: Object.fromEntries(await Promise.all(rights)) };
+}
+
+/** A password is exchanged for a token, and never stored. */
+export async function signIn(credentials: { token?: string; login?: CirrusOptions["login"] }): Promise<void> {
+  const { raw } = connect(credentials);
+  await raw.send(Access.method.testAccess, {});
+  sessionStorage.setItem(TOKEN, credentials.token ?? (await raw.send(Access.method.createToken, { ttlMs: TOKEN_TTL_MS })).token);
+  location.reload();
+}
+
+export function signOut(): void {
+  sessionStorage.clear();
+  location.reload();
+}
