@@ -1,0 +1,65 @@
+import type { StatusResponse } from "cirrus-db/v1/cluster";
+import { Badge, Loaded, Notice, Prose, Requires } from "../components/feedback";
+import { Card, Page } from "../components/layout";
+import { capitalized, counted } from "../format";
+import type { Query } from "../requests";
+import { Backups, Events, Plan, Upgrade } from "./activity";
+import { ClusterMap } from "./map";
+import { Traffic } from "./traffic";
+
+export function ClusterPage({ status }: { status: Query<StatusResponse> }) {
+  const { data } = status;
+  if (data === undefined)
+    return (
+      <Page title="Cluster">
+        <Loaded query={status}>{() => null}</Loaded>
+      </Page>
+    );
+  const isOutdated = status.error !== undefined;
+  const warnings = data.notReady ? [`this node is not ready: ${data.notReady}`, ...data.warnings] : data.warnings;
+  const summary = (
+    <>
+      <span class="muted">
+        {counted(data.nodes.length, "node")} · {counted(Math.max(0, data.shards.length - 1), "shard")} · version {data.version}
+      </span>
+      {isOutdated ? (
+        <Badge tone="bad">Unknown</Badge>
+      ) : warnings.length > 0 ? (
+        <Badge tone="warning">{counted(warnings.length, "warning")}</Badge>
+      ) : (
+        <Badge tone="good">Healthy</Badge>
+      )}
+    </>
+  );
+  return (
+    <Page title="Cluster" actions={summary}>
+      {warnings.length > 0 && (
+        <Notice tone="warning">
+          <ul>
+            {warnings.map((text) => (
+              <li>
+                <Prose text={capitalized(text)} />
+              </li>
+            ))}
+          </ul>
+        </Notice>
+      )}
+      <Upgrade status={data} />
+      <ClusterMap status={data} isOutdated={isOutdated} />
+      <Traffic />
+      <div class="columns">
+        <Card title="Moves, splits and events">
+          <Requires right="cluster">
+            <Plan />
+            <Events />
+          </Requires>
+        </Card>
+        <Card title="Backups">
+          <Requires right="backup">
+            <Backups />
+          </Requires>
+        </Card>
+      </div>
+    </Page>
+  );
+}

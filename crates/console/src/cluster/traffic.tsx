@@ -1,0 +1,61 @@
+import { Cluster, type GetMetricsResponse, type MetricsSample } from "cirrus-db/v1/cluster";
+import { Chart } from "../components/chart";
+import { Loaded, MissingNodes } from "../components/feedback";
+import { duration, rounded } from "../format";
+import { useQuery } from "../requests";
+import { db } from "../session";
+
+export function Traffic() {
+  const metrics = useQuery((signal) => db.raw.send(Cluster.method.getMetrics, {}, { signal }), [], 2000);
+  return <Loaded query={metrics}>{(data) => <Charts metrics={data} />}</Loaded>;
+}
+
+function Charts({ metrics }: { metrics: GetMetricsResponse }) {
+  // The last sample may still lack some nodes.
+  const samples = metrics.samples.slice(0, -1);
+  const timesMs = samples.map((sample) => Number(sample.atMs));
+  const rates = (field: "requests" | "serverErrors" | "clientErrors") =>
+    samples.map((sample) => (1000 * Number(sample[field])) / Number(metrics.intervalMs));
+  const latencies = (share: number) => samples.map((sample) => quantileMs(sample, share));
+  return (
+    <>
+      <div class="tiles">
+        <Chart
+          title="Requests a second"
+          timesMs={timesMs}
+          format={rounded}
+          series={[{ label: "all nodes", colour: "blue", values: rates("requests") }]}
+        />
+        <Chart
+          title="Latency"
+          timesMs={timesMs}
+          format={duration}
+          series={[
+            { label: "p50", colour: "blue", values: latencies(0.5) },
+            { label: "p99", colour: "violet", values: latencies(0.99) },
+          ]}
+        />
+        <Chart
+          title="Errors a second"
+          timesMs={timesMs}
+          format={rounded}
+          series={[
+            { label: "server", colour: "red", values: rates("serverErrors") },
+            { label: "client", colour: "amber", values: rates("clientErrors") },
+          ]}
+        />
+      </div>
+      <MissingNodes ids={metrics.unreachableNodeIds} />
+    </>
+  );
+}
+
+/** Interpolates within the bucket, whose end is twice its beginning. */
+function quantileMs({ requests, latencyCounts }: MetricsSample, share: number): number | null {
+  let rank = share * Number(requests);
+  for (const [power, count] of latencyCounts.map(Number).entries()) {
+    if (count > 0 && rank <= count) return 2 ** (power + rank / count) / 1000;
+    rank -= count;
+  }
+  return null;
+}
