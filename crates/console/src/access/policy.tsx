@@ -1,0 +1,190 @@
+import { Access, type Account, type GetAccessResponse, type Role, type SetAccount } from "cirrus-db/v1/access";
+import { DialogButton } from "../components/dialog";
+import { Badge, Empty, Loaded, Notice } from "../components/feedback";
+import { Field, type Fields } from "../components/form";
+import { Card } from "../components/layout";
+import { Table } from "../components/table";
+import { useQuery } from "../requests";
+import { db } from "../session";
+
+type Change =
+  | { case: "setRole"; value: Pick<Role, "name" | "rules"> }
+  | { case: "setAccount"; value: Pick<SetAccount, "name" | "roles" | "password"> }
+  | { case: "deleteRole" | "deleteAccount" | "revokeAccount"; value: string };
+
+interface PolicyProps {
+  policy: GetAccessResponse;
+  change: (change: Change) => Promise<void>;
+}
+
+const BUILT_IN = ["admin", "procedure"];
+const split = (text: string, separator: string) =>
+  text
+    .split(separator)
+    .map((part) => part.trim())
+    .filter(Boolean);
+
+/** The node would replace an existing one without a word. */
+function newName(field: Fields, existing: { name: string }[]): string {
+  if (existing.some(({ name }) => name === field("name"))) throw new Error(`${field("name")} exists already. Edit it instead.`);
+  return field("name");
+}
+
+export function Policy() {
+  const policy = useQuery((signal) => db.raw.send(Access.method.getAccess, {}, { signal }), [], 5000);
+  const change = (change: Change) => db.raw.send(Access.method.changeAccess, { change }).then(policy.reload);
+  return (
+    <Loaded query={policy}>
+      {(policy) => (
+        <>
+          {!policy.enforced && (
+            <Notice tone="warning">
+              This cluster checks no rights until an account has the role <code>admin</code>. Give that account a password: from then on,
+              every client must sign in.
+            </Notice>
+          )}
+          <Roles policy={policy} change={change} />
+          <Accounts policy={policy} change={change} />
+        </>
+      )}
+    </Loaded>
+  );
+}
+
+function Roles({ policy, change }: PolicyProps) {
+  const holders = ({ name }: Role) => [
+    ...policy.accounts.filter(({ roles }) => roles.includes(name)).map((account) => account.name),
+    ...policy.libraries.filter(({ roles }) => roles.includes(name)).map(({ library }) => `library ${library}`),
+  ];
+  const editor = (role?: Role) => {
+    const save = async (field: Fields) =>
+      change({ case: "setRole", value: { name: role?.name ?? newName(field, policy.roles), rules: split(field("rules"), "\n") } });
+    return (
+      <DialogButton
+        label={role ? "Edit" : "New role"}
+        look={role ? "link" : "primary"}
+        title={role ? `Role ${role.name}` : "New role"}
+        confirm="Save"
+        onConfirm={save}
+      >
+        {!role && <Field label="Name" name="name" required />}
+        <Field
+          label="Rules"
+          name="rules"
+          rows={5}
+          defaultValue={role?.rules.join("\n")}
+          hint="One in each line, such as `allow read,write prefix=orders/`. Deny beats allow, and no rule means no."
+        />
+      </DialogButton>
+    );
+  };
+  const actions = (role: Role) =>
+    BUILT_IN.includes(role.name) ? (
+      <Badge>built in</Badge>
+    ) : (
+      <>
+        {editor(role)}
+        <DialogButton
+          label="Delete"
+          look="link"
+          title={`Delete the role ${role.name}?`}
+          confirm="Delete the role"
+          isDestructive
+          onConfirm={() => change({ case: "deleteRole", value: role.name })}
+        >
+          <p>These rules will be lost:</p>
+          <pre>{role.rules.join("\n")}</pre>
+        </DialogButton>
+      </>
+    );
+  return (
+    <Card title="Roles" actions={editor()}>
+      <Table
+        label="Roles"
+        rows={policy.roles}
+        keyOf={({ name }) => name}
+        columns={[
+          ["Role", ({ name }) => name],
+          ["Rules", ({ rules }) => rules.map((rule) => <div>{rule}</div>), "data"],
+          ["Held by", (role) => holders(role).join(", ") || "–"],
+          ["Actions", actions, "actions"],
+        ]}
+      />
+    </Card>
+  );
+}
+
+function Accounts({ policy, change }: PolicyProps) {
+  const editor = (account?: Account) => {
+    const save = async (field: Fields) => {
+      const name = account?.name ?? newName(field, policy.accounts);
+      await change({ case: "setAccount", value: { name, roles: split(field("roles"), ","), password: field("password") || undefined } });
+    };
+    return (
+      <DialogButton
+        label={account ? "Edit" : "New account"}
+        look={account ? "link" : "primary"}
+        title={account ? `Account ${account.name}` : "New account"}
+        confirm="Save"
+        onConfirm={save}
+      >
+        {!account && <Field label="Name" name="name" required />}
+        <Field
+          label="Roles"
+          name="roles"
+          defaultValue={account?.roles.join(", ")}
+          hint={`With commas between them: ${policy.roles.map(({ name }) => name).join(", ")}.`}
+        />
+        <Field
+          label="Password"
+          name="password"
+          type="password"
+          autocomplete="new-password"
+          required={!policy.enforced && !account?.hasPassword}
+          hint={account?.hasPassword ? "Leave it empty to keep the present one." : undefined}
+        />
+      </DialogButton>
+    );
+  };
+  const actions = (account: Account) => (
+    <>
+      {editor(account)}
+      <DialogButton
+        label="Revoke"
+        look="link"
+        title={`Revoke the credentials of ${account.name}?`}
+        confirm="Revoke them"
+        isDestructive
+        onConfirm={() => change({ case: "revokeAccount", value: account.name })}
+      >
+        <p>All of its tokens and certificates will stop working, for good.</p>
+      </DialogButton>
+      <DialogButton
+        label="Delete"
+        look="link"
+        title={`Delete the account ${account.name}?`}
+        confirm="Delete the account"
+        isDestructive
+        onConfirm={() => change({ case: "deleteAccount", value: account.name })}
+      >
+        <p>Its password, tokens and certificates will stop working, for good. No user's data is deleted.</p>
+      </DialogButton>
+    </>
+  );
+  return (
+    <Card title="Accounts" actions={editor()}>
+      <Table
+        label="Accounts"
+        rows={policy.accounts}
+        keyOf={({ name }) => name}
+        empty={<Empty title="No accounts">An account is a person or a service that calls the cluster.</Empty>}
+        columns={[
+          ["Account", ({ name }) => name],
+          ["Roles", ({ roles }) => roles.join(", ") || "–"],
+          ["Password", ({ hasPassword }) => (hasPassword ? "set" : "–")],
+          ["Actions", actions, "actions"],
+        ]}
+      />
+    </Card>
+  );
+}
