@@ -36,13 +36,13 @@ has_python_venv() {
 
 # Installs the programs and libraries that a build needs. The argument "package" adds those for making packages, and "test" adds those for
 # the tests. "python" only installs those for the Python package, which does not contain RocksDB. "cost" adds Valgrind, and
-# "containers" what scripts/check-containers needs. "typescript" only installs those for the tests of the TypeScript client.
+# "containers" what scripts/check-containers needs. "node" only installs Node.js, and "typescript" also the browser for its tests.
 install_missing() {
     local packages=()
-    if [[ ${1:-} == typescript ]]; then
+    if [[ ${1:-} == node || ${1:-} == typescript ]]; then
         command -v node >/dev/null || packages+=(nodejs)
         command -v npm >/dev/null || packages+=(npm)
-        command -v chromium >/dev/null || packages+=(chromium)
+        [[ $1 == node ]] || command -v chromium >/dev/null || packages+=(chromium)
     else
         has_cpp_compiler || packages+=(g++)
         [[ ${1:-} == python ]] || has_libclang || packages+=(libclang-dev)
@@ -72,7 +72,7 @@ install_missing() {
         as_root env DEBIAN_FRONTEND=noninteractive \
             apt-get install -y -qq --no-install-recommends ca-certificates "${packages[@]}" >&2
     fi
-    [[ ${1:-} != typescript ]] || return 0
+    [[ ${1:-} != node && ${1:-} != typescript ]] || return 0
 
     # If the toolchain was installed for this user only, it may not be in a script's PATH.
     command -v cargo >/dev/null || PATH=$PATH:${CARGO_HOME:-$HOME/.cargo}/bin
@@ -95,6 +95,12 @@ install_missing() {
         with_progress cargo install --quiet --locked cargo-nextest --version 0.9.143 >&2
     fi
     [[ ${1:-} == python ]] || begin_rocksdb
+}
+
+# Installs the packages in the current folder's lock file, unless they are there.
+install_node_modules() {
+    # npm writes the second file last, so it is also missing after an installation that was interrupted.
+    [[ ! package-lock.json -nt node_modules/.package-lock.json ]] || npm ci --ignore-scripts --prefer-offline --loglevel=error
 }
 
 # Makes cargo link the precompiled RocksDB library that all builds share. If this library is missing, starts to compile it in the
@@ -127,6 +133,7 @@ await_rocksdb() {
 build_program() {
     local name=$1
     shift
+    [[ $name != cirrus ]] || scripts/build-console || return
     if [[ -n ${rocksdb_job:-} ]]; then
         with_progress cargo build "$@" --lib || return
         await_rocksdb

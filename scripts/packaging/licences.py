@@ -1,5 +1,6 @@
 """Prints the licences of everything that is linked into the binary: most of them must accompany every copy."""
 
+import json
 import sys
 from collections import defaultdict
 from pathlib import Path
@@ -29,6 +30,10 @@ for package in sorted(linked(), key=lambda package: (package["name"], package["v
         users[text].append(name)
 if len(users) < 10:
     sys.exit("licences.py: cargo names hardly any dependency")
+# The console's build lists the packages in its bundle. Without that build, the binary has none of them.
+console = Path(__file__).parents[2] / "crates/console/dist/.licences.json"
+for name, text in json.loads(console.read_text()) if console.exists() else []:
+    users[text].append(name)
 print("Cirrus contains the following software.")
 for text, names in users.items():
     print("\n" + "=" * 100 + "\n" + "\n".join(names) + ("\n\n" + text if text else ""))
