@@ -10,6 +10,7 @@ import { Cirrus, type CirrusOptions } from "cirrus-db";
 import { Cluster, StatusScope } from "cirrus-db/v1/cluster";
 import { Procedures } from "cirrus-db/v1/procedures";
 import { eventually, PATIENCE_MS } from "../eventually.js";
+import { run } from "../run.js";
 
 export const BINARY = process.env["CIRRUS_BIN"] ?? assert.fail("CIRRUS_BIN is not set: run scripts/test-typescript");
 
@@ -25,18 +26,20 @@ export class TestCluster {
   readonly nodes: TestNode[] = [];
   readonly #directory = mkdtempSync(join(tmpdir(), "cirrus-typescript-"));
 
-  /** With one data shard, so that there is one leader to kill. */
+  /** By default with one data shard, so that there is one leader to kill. */
   static async start(size: number, settings: Record<string, string> = {}, ...moreFlags: string[]): Promise<TestCluster> {
     const cluster = new TestCluster();
     process.once("exit", () => cluster.#destroy());
     for (const signal of ["SIGINT", "SIGTERM"]) process.once(signal, () => process.exit(1));
-    const addresses = await freeAddresses(2 * size);
+    const offsets = [...Array(2 * size).keys()];
+    const basePort = await freeBasePort(offsets);
+    const addresses = offsets.map((offset) => `127.0.0.1:${basePort + offset}`);
     const [grpc, http] = [addresses.slice(0, size), addresses.slice(size)];
     const inherited = Object.entries(process.env).filter(([name]) => !name.startsWith("CIRRUS_"));
-    const env = { ...Object.fromEntries(inherited), ...settings };
+    const env = { ...Object.fromEntries(inherited), CIRRUS_SHARDS: "1", ...settings };
     for (let index = 0; index < size; index++) {
       const directory = join(cluster.#directory, `node-${index + 1}`);
-      const flags = ["serve", "--shards=1", `--data-dir=${directory}`, `--listen=${grpc[index]}`, `--http-listen=${http[index]}`];
+      const flags = ["serve", `--data-dir=${directory}`, `--listen=${grpc[index]}`, `--http-listen=${http[index]}`];
       if (size > 1) flags.push(`--node-id=${index + 1}`, `--join=${grpc.join()}`, `--expect=${size}`);
       const log = `${directory}.log`;
       const output = openSync(log, "w");
@@ -55,6 +58,12 @@ export class TestCluster {
 
   client(options: Partial<CirrusOptions> = {}): Cirrus {
     return new Cirrus({ endpoints: this.endpoints, timeoutMs: PATIENCE_MS, ...options });
+  }
+
+  /** Runs `cirrus` for this cluster, and returns what it has printed. */
+  command(...args: string[]): Promise<string> {
+    const addresses = this.nodes.map(({ grpcAddress }) => grpcAddress);
+    return run(this.#directory, BINARY, ...args, `--endpoints=${addresses.join()}`, `--timeout-ms=${PATIENCE_MS}`);
   }
 
   async upload(name: string, source: string): Promise<void> {
@@ -104,18 +113,18 @@ async function isReady({ endpoint, process: child, log }: TestNode): Promise<boo
 }
 
 /** The ports are below those that the system gives to outgoing connections, which could take one before its node does. */
-async function freeAddresses(count: number): Promise<string[]> {
-  const found = new Set<string>();
-  while (found.size < count) {
-    const port = 20_000 + Math.floor(Math.random() * 10_000);
-    const server = createServer().listen(port, "127.0.0.1");
+export async function freeBasePort(offsets: number[]): Promise<number> {
+  for (;;) {
+    const basePort = 20_000 + Math.floor(Math.random() * 10_000);
     try {
-      await once(server, "listening");
-      await once(server.close(), "close");
-      found.add(`127.0.0.1:${port}`);
+      for (const offset of offsets) {
+        const server = createServer().listen(basePort + offset, "127.0.0.1");
+        await once(server, "listening");
+        await once(server.close(), "close");
+      }
+      return basePort;
     } catch (error) {
       if ((error as NodeJS.ErrnoException).code !== "EADDRINUSE") throw error;
     }
   }
-  return [...found];
 }

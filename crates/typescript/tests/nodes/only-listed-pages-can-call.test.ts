@@ -1,15 +1,14 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { existsSync } from "node:fs";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
-import { delimiter, join } from "node:path";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
 import { isDeepStrictEqual } from "node:util";
 import type { CirrusError } from "cirrus-db";
 import { build } from "esbuild";
-import { chromium, type Page } from "playwright-core";
+import type { Page } from "playwright-core";
+import { launch } from "../browser.js";
 import { eventually, PATIENCE_MS } from "../eventually.js";
 import { TestCluster } from "./cluster.js";
 import type {} from "./page.js";
@@ -24,13 +23,6 @@ async function serve(script: string): Promise<string> {
   return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
 }
 
-function findChromium(): string {
-  const candidates = (process.env["PATH"] ?? "").split(delimiter).map((directory) => join(directory, "chromium"));
-  const found = candidates.find((candidate) => existsSync(candidate));
-  if (found === undefined) throw new Error("chromium is not in PATH");
-  return found;
-}
-
 async function shows(page: Page, expected: string[]): Promise<void> {
   await eventually(`the page shows ${expected}`, async () => isDeepStrictEqual(await page.locator("p").allInnerTexts(), expected));
 }
@@ -41,9 +33,8 @@ test("in Chromium", async (context) => {
   const [listed, other] = [await serve(script), await serve(script)];
   const cluster = await TestCluster.start(1, { CIRRUS_HTTP_ORIGINS: listed });
   const db = cluster.client();
-  const browser = await chromium.launch({ executablePath: findChromium(), args: ["--disable-gpu", "--disable-quic"] });
+  const browser = await launch(context);
   const uncaught: Error[] = [];
-  context.after(() => browser.close());
   const open = async (origin: string) => {
     const page = await browser.newPage();
     page.on("pageerror", (error) => uncaught.push(error));
