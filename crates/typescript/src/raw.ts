@@ -20,6 +20,10 @@ const READS = /^(Get|List|Query|Describe|Status|SchemaStatus|Test|Lint|Scan|Watc
 /** The methods that may rightly take long, so that one attempt gets all of the time. */
 const SLOW = /^cirrus\.v1\.(Access\.|Backups\.|History\.|Security\.|Procedures\.TestLibrary$|Cluster\.(InitCluster|Recover)$)/;
 
+function mayChange(method: { name: string }, fields: object): boolean {
+  return !READS.test(method.name) && !("dryRun" in fields && fields.dryRun === true);
+}
+
 /** The level below the everyday API: sends the protocol's own messages, which are in the modules `cirrus-db/v1/…`. */
 export class RawClient {
   readonly #nodes: Nodes;
@@ -44,7 +48,7 @@ export class RawClient {
     const request = create(method.input, fields);
     const needsId = "requestId" in method.input.field && !("requestId" in request && request.requestId !== undefined);
     const isSlow = SLOW.test(`${method.parent.typeName}.${method.name}`);
-    const retry = new Retry(this.#nodes, options, !READS.test(method.name));
+    const retry = new Retry(this.#nodes, options, mayChange(method, fields));
     let ticket = needsId ? this.#requestIds.begin() : undefined;
     let isIdRenewed = false;
     const encode = () => toBinary(method.input, ticket === undefined ? request : { ...request, requestId: ticket.id });
@@ -87,7 +91,7 @@ export class RawClient {
     fields: MessageInitShape<Input>,
     options: RequestOptions = {},
   ): AsyncGenerator<MessageShape<Output>, void> {
-    const mutates = !READS.test(method.name);
+    const mutates = mayChange(method, fields);
     const attempt = await this.#open(method, toBinary(method.input, create(method.input, fields)), options, mutates);
     try {
       for (let message; (message = await attempt.next(Infinity)) !== undefined; ) yield message;
