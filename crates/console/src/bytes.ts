@@ -1,8 +1,10 @@
 // Keys, users and values are bytes that somebody else has chosen. Their text here shows every byte, and leads back to the same bytes.
 
 const strict = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
-/** Characters that are invisible, or that reorder their neighbours. */
-const HIDDEN = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
+/** Characters that are invisible or reorder their neighbours, and all spaces but a single one between words. */
+const HIDDEN = /[\p{Cc}\p{Cf}\p{Default_Ignorable_Code_Point}]|(?! )\p{Z}|^ | (?= |$)/gu;
+/** A browser needs seconds to lay out a much longer text. */
+export const SHOWN_BYTES_MAX = 32_000;
 
 export const utf8 = (text: string): Uint8Array => new TextEncoder().encode(text);
 
@@ -21,7 +23,7 @@ const hex = (byte: number) => `\\x${byte.toString(16).padStart(2, "0")}`;
 export function escapeBytes(bytes: Uint8Array): string {
   const text = textIfValid(bytes);
   if (text === undefined)
-    return Array.from(bytes, (byte) => (byte >= 32 && byte < 127 && byte !== 92 ? String.fromCharCode(byte) : hex(byte))).join("");
+    return Array.from(bytes, (byte) => (byte > 32 && byte < 127 && byte !== 92 ? String.fromCharCode(byte) : hex(byte))).join("");
   return text.replace(/\\(?=x[0-9a-fA-F]{2})/g, hex(92)).replace(HIDDEN, (hidden) => Array.from(utf8(hidden), hex).join(""));
 }
 
@@ -30,7 +32,8 @@ export function unescapeBytes(text: string): Uint8Array {
 }
 
 /** For a text area, which keeps line feeds and tabs, but no carriage returns. */
-export const editableText = (bytes: Uint8Array): string => escapeBytes(bytes).replaceAll("\\x0a", "\n").replaceAll("\\x09", "\t");
+export const editableText = (bytes: Uint8Array): string =>
+  escapeBytes(bytes).replaceAll("\\x0a", "\n").replaceAll("\\x09", "\t").replaceAll("\\x20", " ");
 
 /** The beginning of a value, for a list. */
 export function preview(bytes: Uint8Array, lengthMax = 160): string {
@@ -38,6 +41,10 @@ export function preview(bytes: Uint8Array, lengthMax = 160): string {
   while (end > lengthMax - 3 && (bytes[end] ?? 0) >> 6 === 2) end--;
   return editableText(bytes.subarray(0, end)) + (bytes.length > end ? "…" : "");
 }
+
+/** A name or a message that a client has chosen, and that arrives as text. */
+export const escapeText = (text: string, lengthMax = 100): string =>
+  escapeBytes(utf8(text.slice(0, lengthMax))) + (text.length > lengthMax ? "…" : "");
 
 /** The rule of `routing_key` in crates/proto/src/routing.rs. */
 export function userOfKey(key: Uint8Array): string {

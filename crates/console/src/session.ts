@@ -24,6 +24,13 @@ export const SessionContext = createContext<Session | undefined>(undefined);
 export const useSession = (): Session => useContext(SessionContext)!;
 export const hasReason = (error: unknown, reason: string): boolean => error instanceof CirrusError && error.reason === reason;
 
+/** The node's time, within half a second. The browser's clock may be wrong by hours. */
+export async function nodeTimeMs(): Promise<number> {
+  const timeMs = Date.parse((await fetch("livez", { method: "HEAD", cache: "no-store" })).headers.get("date") ?? "");
+  if (Number.isNaN(timeMs)) throw new Error("The node's answer lacks the header Date.");
+  return timeMs + 500;
+}
+
 export async function loadSession(): Promise<Session> {
   const identity = await db.raw.send(Access.method.testAccess, {});
   const rights = RIGHTS.map(async (action) => [action, (await db.raw.send(Access.method.testAccess, { action })).allowed]);

@@ -9,7 +9,7 @@ import { Card } from "../components/layout";
 import { Table } from "../components/table";
 import { counted, time } from "../format";
 import { TAIL_LENGTH, useTail } from "../requests";
-import { db } from "../session";
+import { db, nodeTimeMs } from "../session";
 
 const DAY_MS = 86_400_000;
 
@@ -17,7 +17,7 @@ export function Audit({ status }: { status: StatusResponse | undefined }) {
   const [deniedOnly, setDeniedOnly] = useState(false);
   const events = useTail(
     async function* (signal) {
-      const request = { sinceMs: BigInt(Date.now() - DAY_MS), deniedOnly };
+      const request = { sinceMs: BigInt((await nodeTimeMs()) - DAY_MS), deniedOnly };
       for await (const { events } of db.raw.stream(Access.method.followAudit, request, { signal })) yield events;
     },
     [deniedOnly],

@@ -32,7 +32,16 @@ function newName(field: Fields, existing: { name: string }[]): string {
 
 export function Policy() {
   const policy = useQuery((signal) => db.raw.send(Access.method.getAccess, {}, { signal }), [], 5000);
-  const change = (change: Change) => db.raw.send(Access.method.changeAccess, { change }).then(policy.reload);
+  // A dialog keeps the function from when it was opened. Saving it must not drop a rule that somebody has added since.
+  const change = async (change: Change) => {
+    const name = typeof change.value === "string" ? change.value : change.value.name;
+    const stateIn = ({ roles, accounts }: GetAccessResponse) =>
+      JSON.stringify((change.case.endsWith("Role") ? roles : accounts).find((one) => one.name === name));
+    const [seen, now] = [stateIn(policy.data!), stateIn(await db.raw.send(Access.method.getAccess, {}))];
+    if (seen === now) await db.raw.send(Access.method.changeAccess, { change });
+    policy.reload();
+    if (seen !== now) throw new Error(`Somebody has changed ${name} meanwhile. Close this, and look again.`);
+  };
   return (
     <Loaded query={policy}>
       {(policy) => (

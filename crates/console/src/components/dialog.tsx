@@ -20,12 +20,12 @@ export function Dialog({ title, confirm, isDestructive, onConfirm, onClose, chil
   useLayoutEffect(() => dialog.current!.showModal(), []);
   const action = useAction(async (fields: Fields) => {
     await onConfirm?.(fields);
-    dialog.current?.close();
+    dialog.current?.close("done");
   });
-  // A request that was sent cannot be cancelled, and its outcome must be seen.
-  const keepWhileRunning = (event: Event) => action.isRunning && event.preventDefault();
+  // A request that was sent cannot be cancelled, and its outcome must be seen. A browser lets no page refuse a second Escape.
+  const closed = () => (action.isRunning && !dialog.current!.returnValue ? dialog.current!.showModal() : onClose());
   return (
-    <dialog ref={dialog} aria-label={title} onClose={onClose} onCancel={keepWhileRunning}>
+    <dialog ref={dialog} aria-label={title} onClose={closed}>
       <Form class="stack" onSubmit={action.run}>
         <h2>{title}</h2>
         {children}

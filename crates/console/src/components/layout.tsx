@@ -30,7 +30,7 @@ export function Page({ title, parent, actions, children }: Titled & { parent?: s
 
 export function Card({ title, actions, children }: Titled) {
   return (
-    <section class="card">
+    <section class="card" tabIndex={-1}>
       <div class="heading">
         <h2>{title}</h2>
         <div class="row">{actions}</div>

@@ -47,14 +47,19 @@ export const PAGE_ROWS = 50;
 /** Returns where the current page begins, and a function that renders the buttons, given where the next one begins. */
 export function usePages<Start>(first: Start): [Start, (next: Start | undefined) => ComponentChildren] {
   const [starts, setStarts] = useState([first]);
+  // The buttons vanish while the next page loads, so the focus waits on their card.
+  const turn = (to: Start[]) => {
+    document.activeElement?.closest("section")?.focus();
+    setStarts(to);
+  };
   const buttons = (next: Start | undefined) =>
     (starts.length > 1 || next !== undefined) && (
       <div class="row end">
         <span class="muted">Page {starts.length}</span>
-        <button disabled={starts.length === 1} onClick={() => setStarts(starts.slice(0, -1))}>
+        <button disabled={starts.length === 1} onClick={() => turn(starts.slice(0, -1))}>
           Previous
         </button>
-        <button disabled={next === undefined} onClick={() => setStarts([...starts, next!])}>
+        <button disabled={next === undefined} onClick={() => turn([...starts, next!])}>
           Next
         </button>
       </div>

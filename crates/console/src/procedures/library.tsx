@@ -18,7 +18,7 @@ import { Versions } from "./versions";
 const TABS = { source: "Source", tests: "Tests", versions: "Versions", logs: "Logs" };
 
 /** Returns null for a library that was never saved. */
-async function loadVersions(name: string, signal: AbortSignal): Promise<ListLibraryVersionsResponse | null> {
+async function loadVersions(name: string, signal?: AbortSignal): Promise<ListLibraryVersionsResponse | null> {
   try {
     return await db.raw.send(Procedures.method.listLibraryVersions, { name }, { signal });
   } catch (error) {
@@ -41,6 +41,10 @@ export function LibraryPage({ name, tab }: { name: string; tab: string }) {
   };
   const source = { ...stored, data: draft ?? stored.data };
   const save = useAction(async () => {
+    if ((await loadVersions(name))?.versions.at(-1)?.version !== newest) {
+      library.reload();
+      throw new Error("Nothing was saved, since somebody has just saved another version. Look at it first.");
+    }
     const request = { name, source: utf8(source.data!), stageOnly: newest !== undefined, uploadedBy: identity.caller };
     const saved = await db.raw.send(Procedures.method.uploadLibrary, request);
     setDraft(undefined);

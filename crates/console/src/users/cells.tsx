@@ -1,37 +1,72 @@
 // Shows and edits the values of SQL.
 import type { Cell } from "cirrus-db";
-import type { SqlColumn } from "cirrus-db/v1/sql";
+import type { SqlCell, SqlColumn } from "cirrus-db/v1/sql";
 import { useState } from "preact/hooks";
-import { editableText, preview, textIfValid, unescapeBytes, utf8 } from "../bytes";
+import { escapeText, preview, SHOWN_BYTES_MAX, textIfValid, unescapeBytes, utf8 } from "../bytes";
 import { Field, type Fields, Select } from "../components/form";
 import type { Column } from "../components/table";
 import { size } from "../format";
 import type { TableColumn } from "./schema";
 
-function show(cell: Cell) {
+const PREVIEW_BYTES = 160;
+
+/** Here, every integer is a `bigint`, and every real a `number`. The client would take 1.0 for an integer. */
+export function decodeCell({ kind }: SqlCell): Cell {
+  return kind.case === undefined || kind.case === "null" ? null : kind.value;
+}
+
+export function encodeCell(value: Cell) {
+  if (value === null) return { kind: { case: "null", value: {} } } as const;
+  if (typeof value === "bigint") return { kind: { case: "int64", value } } as const;
+  if (typeof value === "number") return { kind: { case: "double", value } } as const;
+  return typeof value === "string" ? ({ kind: { case: "text", value } } as const) : ({ kind: { case: "blob", value } } as const);
+}
+
+function bytesOf(cell: Cell | undefined): Uint8Array {
+  if (cell instanceof Uint8Array) return cell;
+  return utf8(typeof cell === "number" ? String(cell).replace(/^-?\d+$/, "$&.0") : String(cell ?? ""));
+}
+
+function Value({ cell }: { cell: Cell }) {
+  const [isOpen, setIsOpen] = useState(false);
   if (cell === null) return <span class="muted">NULL</span>;
-  return cell instanceof Uint8Array ? <span class="muted">blob, {size(cell.length)}</span> : preview(utf8(String(cell)));
+  const bytes = bytesOf(cell);
+  return (
+    <>
+      {cell instanceof Uint8Array && <span class="muted">blob </span>}
+      {preview(bytes, isOpen ? SHOWN_BYTES_MAX : PREVIEW_BYTES)}
+      {bytes.length > PREVIEW_BYTES && (
+        <button type="button" class="link" aria-expanded={isOpen} onClick={() => setIsOpen(!isOpen)}>
+          {isOpen ? "less" : `more of ${size(bytes.length)}`}
+        </button>
+      )}
+    </>
+  );
 }
 
 export function cellColumns(columns: Pick<SqlColumn, "name">[]): Column<Cell[]>[] {
-  return columns.map(({ name }, index) => [name, (cells) => show(cells[index] ?? null), "data"]);
+  return columns.map(({ name }, index) => [escapeText(name), (cells) => <Value cell={cells[index] ?? null} />, "data"]);
 }
 
 /** The type and the text with which a cell's fields begin. A new row has no cells. */
 function initial(cell: Cell | undefined): [string, string] {
   if (cell === undefined || cell === null) return [cell === null ? "null" : "default", ""];
-  if (cell instanceof Uint8Array) return ["blob", editableText(cell)];
-  return typeof cell === "string" ? ["text", editableText(utf8(cell))] : ["number", String(cell)];
+  return [cell instanceof Uint8Array ? "blob" : typeof cell === "string" ? "text" : "number", preview(bytesOf(cell), SHOWN_BYTES_MAX)];
 }
+
+const isTooLong = (cell: Cell | undefined) => bytesOf(cell).length > SHOWN_BYTES_MAX;
 
 export function CellField({ column, cell }: { column: TableColumn; cell: Cell | undefined }) {
   const [[firstType, text]] = useState(() => initial(cell));
   const [type, setType] = useState(firstType);
-  const typed = () => (type === "null" || type === "default") && setType(/INT|REAL|FLOA|DOUB/i.test(column.type) ? "number" : "text");
+  const typed = () =>
+    (type === "null" || type === "default") &&
+    setType(/INT|REAL|FLOA|DOUB/i.test(column.type) ? "number" : /BLOB/i.test(column.type) ? "blob" : "text");
+  if (isTooLong(cell)) return <p class="muted">{escapeText(column.name)} is too long to edit here, and stays as it is.</p>;
   return (
     <div class="cell">
       <div onInput={typed}>
-        <Field label={column.name} name={`value ${column.name}`} rows={1} defaultValue={text} />
+        <Field label={escapeText(column.name)} name={`value ${column.name}`} rows={1} defaultValue={text} />
       </div>
       <Select
         label="Type"
@@ -47,7 +82,7 @@ export function CellField({ column, cell }: { column: TableColumn; cell: Cell | 
 /** Returns what was entered for a column, or nothing if it was left as it was. */
 export function enteredCell(field: Fields, { name }: TableColumn, old: Cell | undefined): Cell | undefined {
   const [type, text, [oldType, oldText]] = [field(`type ${name}`), field(`value ${name}`), initial(old)];
-  if (type === "default" || (type === oldType && text === oldText)) return undefined;
+  if (isTooLong(old) || type === "default" || (type === oldType && text === oldText)) return undefined;
   if (type === "null") return null;
   if (type === "blob") return unescapeBytes(text);
   if (type === "text") {

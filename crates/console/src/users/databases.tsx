@@ -1,11 +1,11 @@
 import type { Database } from "cirrus-db";
 import { Sql } from "cirrus-db/v1/sql";
-import { useState } from "preact/hooks";
-import { escapeBytes, unescapeBytes } from "../bytes";
+import { escapeBytes, escapeText, unescapeBytes } from "../bytes";
 import { DialogButton } from "../components/dialog";
 import { Empty, Loaded, Notice } from "../components/feedback";
 import { Field, Select } from "../components/form";
 import { Card } from "../components/layout";
+import { useDraft } from "../draft";
 import { counted, size } from "../format";
 import { useQuery } from "../requests";
 import { href, navigate } from "../route";
@@ -27,7 +27,7 @@ export function Databases({ user, dbname, dbfile }: { user: string; dbname: stri
             <div class="row">
               {names?.map((name) => (
                 <a class="chip" href={address(name)} aria-current={chosen && address(name) === address(chosen)}>
-                  {name.dbname}
+                  {escapeText(name.dbname)}
                   {name.dbfile > 0 && ` (dbfile ${name.dbfile})`}
                 </a>
               ))}
@@ -69,8 +69,8 @@ async function listDatabases(user: string, signal: AbortSignal) {
 function OneDatabase({ database, onChange }: { database: Database; onChange: () => void }) {
   const schema = useQuery((signal) => loadSchema(database, signal), []);
   const mayWrite = useQuery(() => may("write", { database: database.name }), []).data ?? false;
-  const [chosen, choose] = useState("");
-  const title = `${escapeBytes(database.name.user)}/${database.name.dbname}`;
+  const [chosen, choose] = useDraft("table");
+  const title = `${escapeBytes(database.name.user)}/${escapeText(database.name.dbname)}`;
   const changed = () => {
     schema.reload();
     onChange();
@@ -80,7 +80,9 @@ function OneDatabase({ database, onChange }: { database: Database; onChange: () 
   const actions = info && (
     <>
       <span class="muted">{size(info.sizeBytes)}</span>
-      {table && <Select label="Table" value={table.name} options={tables.map(({ name }) => name)} onChange={choose} />}
+      {table && (
+        <Select label="Table" value={table.name} options={tables.map(({ name }) => [name, escapeText(name)] as const)} onChange={choose} />
+      )}
       {mayWrite && (
         <DialogButton
           label="Delete database"
@@ -91,7 +93,7 @@ function OneDatabase({ database, onChange }: { database: Database; onChange: () 
         >
           <p>
             All rows of its {counted(tables.length, "table")} will be lost ({size(info.sizeBytes)}):{" "}
-            {tables.map(({ name }) => name).join(", ")}.
+            {tables.map(({ name }) => escapeText(name)).join(", ")}.
           </p>
         </DialogButton>
       )}

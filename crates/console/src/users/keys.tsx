@@ -1,7 +1,7 @@
 import type { KeyValuePair } from "cirrus-db/v1/common";
 import { KeyValue } from "cirrus-db/v1/key_value";
 import { useState } from "preact/hooks";
-import { editableText, escapeBytes, preview, unescapeBytes, userOfKey } from "../bytes";
+import { escapeBytes, preview, SHOWN_BYTES_MAX, unescapeBytes, userOfKey } from "../bytes";
 import { DialogButton } from "../components/dialog";
 import { Empty, Loaded } from "../components/feedback";
 import { Field, type Fields } from "../components/form";
@@ -9,7 +9,7 @@ import { Card } from "../components/layout";
 import { PAGE_ROWS, Table, usePages } from "../components/table";
 import { size, time } from "../format";
 import { useDebounced, useQuery } from "../requests";
-import { db, hasReason } from "../session";
+import { db, hasReason, nodeTimeMs } from "../session";
 import { may } from "./rights";
 
 export function Keys({ user }: { user: string }) {
@@ -48,7 +48,7 @@ export function Keys({ user }: { user: string }) {
 }
 
 function ValueField({ value, readOnly }: { value: Uint8Array; readOnly: boolean }) {
-  const [text] = useState(() => editableText(value));
+  const [text] = useState(() => preview(value, SHOWN_BYTES_MAX));
   return <Field label="Value" name="value" rows={8} defaultValue={text} readOnly={readOnly} hint="`\xNN` stands for any byte." />;
 }
 
@@ -104,6 +104,8 @@ function KeyList({ user, prefix, mayWrite }: { user: string; prefix: string; may
 
 function KeyActions({ pair, mayWrite, onChange }: { pair: KeyValuePair; mayWrite: boolean; onChange: () => void }) {
   const { key, value, flags, expiresAtMs } = pair;
+  const isCut = value.length > SHOWN_BYTES_MAX;
+  const isEditable = mayWrite && !isCut;
   const condition = { version: Number(pair.version) };
   const change = (write: Promise<unknown>) =>
     write.then(onChange, (error: unknown) => {
@@ -111,20 +113,25 @@ function KeyActions({ pair, mayWrite, onChange }: { pair: KeyValuePair; mayWrite
         ? new Error("The key has changed since it was loaded, so it was left alone. Reload the page.")
         : error;
     });
-  const save = (field: Fields) => {
-    const ttlMs = expiresAtMs ? Math.max(1, Number(expiresAtMs) - Date.now()) : undefined;
+  const save = async (field: Fields) => {
+    const ttlMs = expiresAtMs ? Math.max(1, Number(expiresAtMs) - (await nodeTimeMs())) : undefined;
     return change(db.put(key, unescapeBytes(field("value")), { condition, flags, ttlMs }));
   };
   return (
     <>
       <DialogButton
-        label={mayWrite ? "Edit" : "View"}
+        label={isEditable ? "Edit" : "View"}
         look="link"
         title={escapeBytes(key)}
         confirm="Replace the value"
-        onConfirm={mayWrite ? save : undefined}
+        onConfirm={isEditable ? save : undefined}
       >
-        <ValueField value={value} readOnly={!mayWrite} />
+        <ValueField value={value} readOnly={!isEditable} />
+        {isCut && (
+          <p>
+            These are the first {size(SHOWN_BYTES_MAX)}. For the whole value, use <code>cirrus get</code> and <code>cirrus put</code>.
+          </p>
+        )}
       </DialogButton>
       {mayWrite && (
         <DialogButton

@@ -1,7 +1,7 @@
 import type { Moment } from "cirrus-db/v1/changes";
 import { type DatabaseDifference, History, type Partners, type UserDifference } from "cirrus-db/v1/history";
 import { useState } from "preact/hooks";
-import { escapeBytes, preview, unescapeBytes } from "../bytes";
+import { escapeBytes, escapeText, preview, unescapeBytes } from "../bytes";
 import { Dialog } from "../components/dialog";
 import { Empty, Failure, Loaded, Notice } from "../components/feedback";
 import { Checkbox } from "../components/form";
@@ -41,7 +41,10 @@ export function Restore({ user, past, onRestored }: { user: string; past: PastMo
   const ask = useAction(async () => setAsked(await restore(true)));
   const confirm = async () => {
     const { users } = await restore(false);
-    onRestored(`Restored ${counted(users.length, "user")} to ${past.label}. To undo this, choose the restore in the list of changes.`);
+    const where = withPartners
+      ? `the timeline of each of them: ${users.map(({ user }) => escapeBytes(user)).join(", ")}`
+      : "the list of changes";
+    onRestored(`Restored ${counted(users.length, "user")} to ${past.label}. To undo this, choose the restore in ${where}.`);
   };
   return (
     <>
@@ -102,12 +105,12 @@ type Line = [string, string | undefined, string | undefined];
 function linesOf({ database, isPresent, isRestored, tables, problem }: DatabaseDifference): Line[] {
   const rows = (count: bigint) => (count ? counted(count, "row") : undefined);
   const lines = tables.map(({ table, rowsGoing, rowsReturning }): Line => [
-    `${database!.dbname}.${table}`,
+    `${escapeText(database!.dbname)}.${escapeText(table)}`,
     rows(rowsGoing),
     rows(rowsReturning),
   ]);
   const whole: Line = [
-    `${database!.dbname}${problem && ` (${problem})`}`,
+    `${escapeText(database!.dbname)}${problem && ` (${problem})`}`,
     isPresent ? "the database" : undefined,
     isRestored ? "the old database" : undefined,
   ];

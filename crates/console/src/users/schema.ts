@@ -17,26 +17,36 @@ export interface TableSchema {
 
 export const quoted = (name: string): string => `"${name.replaceAll('"', '""')}"`;
 
-/** Views are left without columns, since one that is broken would fail the whole statement. */
-const COLUMNS = `
-  SELECT t.name AS owner, t.wr, c.name, c.type, c.pk, c.hidden
-  FROM pragma_table_list AS t LEFT JOIN pragma_table_xinfo(iif(t.type = 'view', '', t.name)) AS c ON c.hidden != 1
-  WHERE t.schema = 'main' AND t.type != 'shadow' AND t.name NOT GLOB 'sqlite_*' ORDER BY t.name, c.cid`;
+interface ColumnInfo {
+  name: string;
+  type: string;
+  pk: number;
+  hidden: number;
+}
+
+/** Uses statements, since a user's tables could stand in for functions such as `pragma_table_list`, and lie. */
+async function loadTables(database: Database, signal: AbortSignal): Promise<TableSchema[]> {
+  const listed = await database.query<{ name: string; type: string; wr: number }>("PRAGMA main.table_list", [], { signal });
+  const tables = listed
+    .filter(({ name, type }) => type !== "shadow" && !name.startsWith("sqlite_"))
+    .sort((a, b) => a.name.localeCompare(b.name));
+  const described = [];
+  for (const { name, type, wr: isWithoutRowid } of tables) {
+    // A view may be broken, which must not hide the tables.
+    const all = type === "view" ? [] : await database.query<ColumnInfo>(`PRAGMA main.table_xinfo(${quoted(name)})`, [], { signal });
+    const rowid = ["rowid", "_rowid_", "oid"].filter((alias) => !all.some(({ name }) => name.toLowerCase() === alias)).slice(0, 1);
+    const identity = isWithoutRowid || type === "view" ? all.filter(({ pk }) => pk > 0).map(({ name }) => name) : rowid;
+    const columns = all.filter(({ hidden }) => hidden !== 1).map(({ name, type, hidden }) => ({ name, type, isGenerated: hidden !== 0 }));
+    described.push({ name, identity, columns });
+  }
+  return described;
+}
 
 /** A database that does not exist has no `info`. */
 export async function loadSchema(database: Database, signal: AbortSignal): Promise<{ info?: SqlDatabaseInfo; tables: TableSchema[] }> {
   try {
-    const [{ info }, rows] = await Promise.all([
-      db.raw.send(Sql.method.describe, { database: database.name }, { signal }),
-      database.query<{ owner: string; wr: number; name: string; type: string; pk: number; hidden: number | null }>(COLUMNS, [], { signal }),
-    ]);
-    const tables = [...new Set(rows.map(({ owner }) => owner))].map((table) => {
-      const own = rows.filter(({ owner, hidden }) => owner === table && hidden !== null);
-      const rowid = ["rowid", "_rowid_", "oid"].filter((alias) => !own.some(({ name }) => name.toLowerCase() === alias)).slice(0, 1);
-      const identity = own[0]?.wr === 0 ? rowid : own.filter(({ pk }) => pk > 0).map(({ name }) => name);
-      return { name: table, identity, columns: own.map(({ name, type, hidden }) => ({ name, type, isGenerated: hidden !== 0 })) };
-    });
-    return { info, tables };
+    const { info } = await db.raw.send(Sql.method.describe, { database: database.name }, { signal });
+    return { info, tables: await loadTables(database, signal) };
   } catch (error) {
     if (hasReason(error, "DATABASE_NOT_FOUND")) return { tables: [] };
     throw error;

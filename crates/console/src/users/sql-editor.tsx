@@ -1,5 +1,5 @@
 import { sql, SQLite } from "@codemirror/lang-sql";
-import { type Database, decodeCell } from "cirrus-db";
+import type { Database } from "cirrus-db";
 import { Sql, type SqlResult } from "cirrus-db/v1/sql";
 import { useMemo, useState } from "preact/hooks";
 import { Dialog } from "../components/dialog";
@@ -11,7 +11,7 @@ import { useDraft } from "../draft";
 import { counted, sum } from "../format";
 import { useAction } from "../requests";
 import { db, hasReason } from "../session";
-import { cellColumns } from "./cells";
+import { cellColumns, decodeCell } from "./cells";
 import type { TableSchema } from "./schema";
 import { splitStatements } from "./statements";
 
@@ -35,6 +35,7 @@ export function SqlEditor({ database, title, tables, mayWrite, onChange }: SqlEd
   const query = useAction(async () => {
     const statements = splitStatements(text).map((sql) => ({ sql }));
     setResults([]);
+    if (statements.length === 0) throw new Error("There is no statement to run.");
     try {
       setResults((await db.raw.send(Sql.method.query, { database: database.name, statements })).results);
     } catch (error) {

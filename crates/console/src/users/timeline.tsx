@@ -1,12 +1,12 @@
 import { Cause, type Change, Changes } from "cirrus-db/v1/changes";
 import { useState } from "preact/hooks";
-import { escapeBytes, preview, unescapeBytes } from "../bytes";
+import { escapeBytes, escapeText, preview, unescapeBytes } from "../bytes";
 import { Badge, Empty, Loaded, Notice, Requires } from "../components/feedback";
 import { Field, Form, Select } from "../components/form";
 import { Card } from "../components/layout";
 import { time, words } from "../format";
 import { TAIL_LENGTH, useTail } from "../requests";
-import { db } from "../session";
+import { db, nodeTimeMs } from "../session";
 import { type PastMoment, Restore } from "./restore";
 
 const PERIODS = [
@@ -24,7 +24,9 @@ function summarize(change: Change) {
     ...change.keys
       .slice(0, LINES_MAX)
       .map(({ pair, removed }) => `${escapeBytes(pair!.key)} ${removed ? "removed" : `= ${preview(pair!.value, 60)}`}`),
-    ...change.databases.slice(0, LINES_MAX).map(({ database, removed }) => `database ${database!.dbname}${removed ? " removed" : ""}`),
+    ...change.databases
+      .slice(0, LINES_MAX)
+      .map(({ database, removed }) => `database ${escapeText(database!.dbname)}${removed ? " removed" : ""}`),
   ];
   const omitted = change.keys.length + change.databases.length - lines.length;
   const by = procedure ? procedure.replace(".", `@${libraryVersion}.`) : words(Cause[change.cause]);
@@ -50,7 +52,7 @@ export function Timeline({ user }: { user: string }) {
   const [restored, setRestored] = useState<string>();
   const changes = useTail(
     async function* (signal) {
-      const start = { case: "sinceMs", value: BigInt(Date.now() - Number(hours) * 3_600_000) } as const;
+      const start = { case: "sinceMs", value: BigInt((await nodeTimeMs()) - Number(hours) * 3_600_000) } as const;
       setBeginsAtMs(0n);
       for await (const message of db.raw.stream(Changes.method.follow, { user: unescapeBytes(user), start }, { signal })) {
         if (message.beginsAtMs) setBeginsAtMs(message.beginsAtMs);
@@ -59,7 +61,8 @@ export function Timeline({ user }: { user: string }) {
     },
     [hours],
   );
-  const chooseTime = (text: string) => choose({ id: text, label: time(Date.parse(text)), moment: { atMs: BigInt(Date.parse(text)) } });
+  const chooseTime = (text: string) =>
+    choose({ id: text, label: time(Date.parse(text)), moment: { atMs: BigInt(Math.max(1, Date.parse(text))) } });
   const finish = (report: string) => {
     setRestored(report);
     choose(undefined);

@@ -1,5 +1,5 @@
 import { Procedures, type Timer, TimerAction, TimerState } from "cirrus-db/v1/procedures";
-import { escapeBytes, unescapeBytes } from "../bytes";
+import { escapeBytes, escapeText, unescapeBytes } from "../bytes";
 import { DialogButton } from "../components/dialog";
 import { Badge, Empty, Failure, Loaded } from "../components/feedback";
 import { Card } from "../components/layout";
@@ -63,7 +63,7 @@ export function Timers({ user }: { user: string }) {
                 ],
                 ["Due", ({ dueAtMs }) => time(dueAtMs), "narrow"],
                 ["Attempts", ({ attempts }) => attempts, "number"],
-                ["Last error", ({ failure }) => failure?.message ?? "–", "data"],
+                ["Last error", ({ failure }) => escapeText(failure?.message ?? "–", 1000), "data"],
                 ["Actions", actions, "actions"],
               ]}
             />

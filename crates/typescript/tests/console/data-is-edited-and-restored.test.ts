@@ -36,6 +36,8 @@ test("in the console", async (context) => {
     const value = Uint8Array.of(0, 255, 13, 10, 92, 120, 52, 49);
     await db.put("{ada}.photo", value, { flags: 7, ttlMs: 3_600_000 });
     await page.reload();
+    // From here on, the browser's clock is a day ahead.
+    await page.evaluate("{ const now = Date.now; Date.now = () => now() + 86400000; }");
     await visitor.click("Edit", "{ada}.photo");
     await visitor.confirm("Replace the value");
     const entry = (await db.getEntry("{ada}.photo"))!;
@@ -77,6 +79,41 @@ test("in the console", async (context) => {
     await page.keyboard.press("Control+Enter");
     await page.getByRole("group", { name: "Result" }).getByText("9007199254740993").waitFor();
     await visitor.inspect("database");
+  });
+
+  await context.test("a user's schema cannot hide rows, or make an edit hit others", async () => {
+    const odd = db.database("mal", "odd");
+    await odd.transaction([
+      "CREATE TABLE a (k TEXT COLLATE NOCASE, v, large, PRIMARY KEY (k COLLATE BINARY)) WITHOUT ROWID",
+      "INSERT INTO a VALUES ('abc', 1.5, zeroblob(40000)), ('ABC', 1.5, zeroblob(40000))",
+      "CREATE TABLE pragma_table_list (schema, name, type, wr)",
+      `CREATE VIEW b AS SELECT zeroblob(900000) AS "${"x".repeat(500)}" FROM a, a AS b, a AS c`,
+    ]);
+    await visitor.go("users/mal/databases");
+    await page.getByRole("button", { name: "Edit" }).first().click();
+    await visitor.fill({ v: "3.0" });
+    await visitor.confirm("Save");
+    await visitor.sees(/^3\.0$/);
+    assert.deepEqual(await odd.query("SELECT v / 2 AS half, length(large) AS bytes FROM a ORDER BY v"), [
+      { half: 0.75, bytes: 40000 },
+      { half: 1.5, bytes: 40000 },
+    ]);
+    await page.getByLabel("Table").selectOption("b");
+    await visitor.sees(/^x{100}…$/);
+    await visitor.click("Next");
+    await visitor.sees("Page 2");
+  });
+
+  await context.test("names that would look the same differ", async () => {
+    for (const user of ["zoe", "zoe ", "zoe\ufe0f"]) await db.put(`{${user}}.mail`, "");
+    await visitor.go("users");
+    assert.deepEqual(await page.locator(".chip", { hasText: "zoe" }).allInnerTexts(), ["zoe", "zoe\\x20", "zoe\\xef\\xb8\\x8f"]);
+  });
+
+  await context.test("a dry run that fails does not say that it may have changed something", async () => {
+    await visitor.go("users/mal/timeline");
+    await page.getByRole("button", { name: "database odd" }).first().click();
+    assert.doesNotMatch(await page.getByRole("alert").filter({ hasText: "no archive" }).innerText(), /taken effect/);
   });
 
   await context.test("a user is restored from the timeline, behind a dry run", async () => {
