@@ -1,5 +1,5 @@
 // Lua for the editor: colours, completion, and the node's lint.
-import { completeFromList, ifNotIn } from "@codemirror/autocomplete";
+import { type CompletionContext, ifNotIn } from "@codemirror/autocomplete";
 import { StreamLanguage } from "@codemirror/language";
 import { lua as mode } from "@codemirror/legacy-modes/mode/lua";
 import { type Diagnostic, linter, lintGutter } from "@codemirror/lint";
@@ -18,7 +18,14 @@ const functions = [
     Array.from(body!.matchAll(/^ +(\w+): (.*),$/gm), ([, name, detail]) => ({ label: `${table}.${name}`, detail })),
   ),
 ];
-const completion = lua.data.of({ autocomplete: ifNotIn(["comment", "string"], completeFromList(functions)) });
+
+/** Only by their beginning. A fuzzy match would turn "end" and Enter into "send". */
+function complete(context: CompletionContext) {
+  const { from, text } = context.matchBefore(/[\w.]*/)!;
+  return text.length < 3 && !context.explicit ? null : { from, options: functions.filter(({ label }) => label.startsWith(text)) };
+}
+
+const completion = lua.data.of({ autocomplete: ifNotIn(["comment", "string"], complete) });
 
 function diagnostic(text: Text, { line, column, code, message }: LintWarning): Diagnostic {
   const { from, to } = text.line(Math.min(Math.max(line, 1), text.lines));

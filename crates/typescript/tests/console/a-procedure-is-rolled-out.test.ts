@@ -19,6 +19,9 @@ test("on three nodes", async (context) => {
     await visitor.sees("Version 1 is active");
     await visitor.type("Source", SECOND.replace("kv.incr", "kv.inc"));
     await visitor.sees(/Line 1: .*incr/);
+    assert.equal(await visitor.page.getByRole("listbox").count(), 0, "the last word, `end`, needs no completion");
+    await visitor.type("Source", "kv.in");
+    await visitor.page.getByRole("option", { name: "kv.incr" }).click();
     await visitor.type("Source", SECOND);
     await visitor.go("procedures/counter/tests");
     await visitor.click("Run the tests");
@@ -55,12 +58,13 @@ test("on three nodes", async (context) => {
   });
 
   await context.test("a test finds the cluster's libraries, and one that fills memory or never ends is stopped", async () => {
-    const run = (tests: string, timeoutMs?: number) => {
-      const request = { name: "draft", source: Buffer.from("function run() end"), tests: Buffer.from(`function test() ${tests} end`) };
-      return db.raw.send(Procedures.method.testLibrary, request, { timeoutMs });
+    const run = (...bodies: string[]) => {
+      const tests = bodies.map((body, number) => `function test${number}() ${body} end`).join("\n");
+      const request = { name: "draft", source: Buffer.from("function run() end"), tests: Buffer.from(tests) };
+      return db.raw.send(Procedures.method.testLibrary, request);
     };
     assert.match((await run("for n = 1, 1e9 do kv.put(n, string.rep('x', 1e6)) end")).problem, /more than 256 MiB/);
-    assert.match((await run("while true do end", 8000)).problem, /took more than/);
+    assert.match((await run(...Array(3).fill("while true do end"))).problem, /took more than/);
     const { results } = await run("expect.equal(call('counter@2.add', 'k', 1), 2) expect.error('LIBRARY_NOT_FOUND', call, 'no.f', 'k')");
     assert.deepEqual(
       results.map(({ passed, message }) => [passed, message]),

@@ -43,11 +43,11 @@ test("on a secure cluster", async (context) => {
 
   await context.test("a role's editor drops no rule that was added meanwhile", async () => {
     await admin.click("Edit", "allow read");
-    await cirrus("role", "set", "reader", "allow read", "deny read user=root");
+    await cirrus("role", "set", "reader", "allow read", "deny write user=root");
     await admin.click("Save");
     await admin.sees("Somebody has changed reader meanwhile");
     await admin.confirm("Cancel");
-    await admin.sees("deny read user=root");
+    await admin.sees("deny write user=root");
   });
 
   await context.test("a read-only role is offered no change", async () => {
