@@ -11,6 +11,8 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
 use tokio::time::Instant;
 
+use crate::context::RequestContext;
+
 /// The shares and the quota to which one request counts.
 #[derive(Clone)]
 pub(crate) struct Meter {
@@ -56,4 +58,12 @@ impl Meter {
     pub(crate) fn charge_answer(&self, bytes: usize) {
         self.evaluators.shares().charge_bytes(self.claim(), bytes, false);
     }
+}
+
+/// Counts a request that names no data towards the quota of the token's user, if it has one.
+pub(crate) async fn charge_own_user(evaluators: &Arc<Evaluators>, context: &RequestContext) -> Result<(), Failure> {
+    if !context.caller.only_user.is_empty() {
+        drop(Meter::new(evaluators, &context.caller, &context.caller.only_user).enter(context.deadline).await?);
+    }
+    Ok(())
 }

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use crate::authorization::Need;
 use crate::context::RequestContext;
 use crate::frontend::Frontend;
-use crate::metering::Meter;
+use crate::metering::charge_own_user;
 use crate::streams::messages_of;
 
 operations! {
@@ -24,12 +24,12 @@ operations! {
         };
     "Access/CreateToken": v1::CreateTokenRequest => one v1::CreateTokenResponse, Need::Credentials,
         |front, context, request| {
-            charge_own_user(front, context).await?;
+            charge_own_user(front.node.evaluators(), context).await?;
             sign(front, context, request).await
         };
     "Access/TestAccess": v1::TestAccessRequest => one v1::TestAccessResponse, Need::Credentials,
         |front, context, request| {
-            charge_own_user(front, context).await?;
+            charge_own_user(front.node.evaluators(), context).await?;
             explain(front, context, request).await
         };
     "Access/FollowAudit": v1::FollowAuditRequest => stream v1::FollowAuditResponse, Need::LocalRight(Action::Audit),
@@ -48,18 +48,6 @@ operations! {
         };
     "Access/GetUsage": v1::GetUsageRequest => one v1::GetUsageResponse, Need::RightToLook(Action::Cluster),
         |front, context, request| front.node.security().usage().get_usage(request, context.deadline).await;
-}
-
-/// Counts a request that names no data towards the quota of the token's user, if it has one.
-pub(super) async fn charge_own_user(front: &Frontend, context: &RequestContext) -> Result<(), Failure> {
-    if !context.caller.only_user.is_empty() {
-        drop(
-            Meter::new(front.node.evaluators(), &context.caller, &context.caller.only_user)
-                .enter(context.deadline)
-                .await?,
-        );
-    }
-    Ok(())
 }
 
 async fn describe(front: &Frontend, context: &RequestContext) -> Result<v1::GetAccessResponse, Failure> {

@@ -3,9 +3,8 @@
 use cirrus_access::Action;
 use cirrus_proto::v1;
 
-use super::access::charge_own_user;
 use crate::authorization::Need;
-use crate::metering::Meter;
+use crate::metering::{Meter, charge_own_user};
 use crate::streams::verification;
 
 operations! {
@@ -26,7 +25,7 @@ operations! {
         };
     "Cluster/GetMetrics": v1::GetMetricsRequest => one v1::GetMetricsResponse, Need::Credentials,
         |front, context, request| {
-            charge_own_user(front, context).await?;
+            charge_own_user(front.node.evaluators(), context).await?;
             let _permit = front.capacity.metrics.admit(context.share)?;
             front.recent_metrics.get(request).await
         };
