@@ -1,4 +1,4 @@
-//! Watchers and live queries, which are all on the cluster's first node: idle ones beside another load, or those that `--op watch` measures.
+//! Watchers and live queries, all on the cluster's first node: idle ones beside another load, or those that `--op watch` measures.
 
 use std::time::{Duration, Instant};
 
