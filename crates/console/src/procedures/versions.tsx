@@ -27,7 +27,8 @@ export function Versions({ name, library, onChange }: { name: string; library: L
     await db.raw.send(Procedures.method.rollbackLibrary, { name, activatedBy });
     onChange();
   };
-  const target = canaryVersion ? activeVersion : previous[0]?.activeVersion;
+  // As on the node, activations that only began or ended a canary do not count.
+  const target = canaryVersion ? activeVersion : previous.find((one) => one.activeVersion !== activeVersion)?.activeVersion;
   const rollback = (
     <span hidden={!target}>
       <DialogButton label="Roll back" title={`Roll ${name} back?`} confirm={`Return to version ${target}`} onConfirm={rollBack}>

@@ -57,6 +57,17 @@ test("on three nodes", async (context) => {
     assert.equal(await failures(), 0);
   });
 
+  await context.test("a rollback names the version to which it returns, also after a canary was given up", async () => {
+    for (const version of [1, 2, 3]) await cluster.upload("shop", `function version() return ${version} end`);
+    await db.raw.send(Procedures.method.activateLibrary, { name: "shop", version: 1n, canaryPercent: 10 });
+    await db.raw.send(Procedures.method.activateLibrary, { name: "shop", version: 3n });
+    await visitor.go("procedures/shop/versions");
+    await visitor.click("Roll back");
+    const promise = await visitor.page.getByRole("button", { name: "Return to version" }).innerText();
+    await visitor.confirm(promise);
+    assert.equal(promise, `Return to version ${await db.call("shop.version", "ada")}`);
+  });
+
   await context.test("a test finds the cluster's libraries, and one that fills memory or never ends is stopped", async () => {
     const run = (...bodies: string[]) => {
       const tests = bodies.map((body, number) => `function test${number}() ${body} end`).join("\n");
