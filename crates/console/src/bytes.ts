@@ -5,6 +5,7 @@ const strict = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 const HIDDEN = /[\p{Cc}\p{Cf}\p{Default_Ignorable_Code_Point}]|(?! )\p{Z}|^ | (?= |$)/gu;
 /** A browser needs seconds to lay out a much longer text. */
 export const SHOWN_BYTES_MAX = 32_000;
+export const PREVIEW_BYTES = 160;
 
 export const utf8 = (text: string): Uint8Array => new TextEncoder().encode(text);
 
@@ -32,11 +33,11 @@ export function unescapeBytes(text: string): Uint8Array {
 }
 
 /** For a text area, which keeps line feeds and tabs, but no carriage returns. */
-export const editableText = (bytes: Uint8Array): string =>
+const editableText = (bytes: Uint8Array): string =>
   escapeBytes(bytes).replaceAll("\\x0a", "\n").replaceAll("\\x09", "\t").replaceAll("\\x20", " ");
 
 /** The beginning of a value, for a list. */
-export function preview(bytes: Uint8Array, lengthMax = 160): string {
+export function preview(bytes: Uint8Array, lengthMax = PREVIEW_BYTES): string {
   let end = lengthMax;
   while (end > lengthMax - 3 && (bytes[end] ?? 0) >> 6 === 2) end--;
   return editableText(bytes.subarray(0, end)) + (bytes.length > end ? "…" : "");

@@ -1,9 +1,11 @@
 import { Access, type Account, type GetAccessResponse, type Role, type SetAccount } from "cirrus-db/v1/access";
+import type { ComponentChildren } from "preact";
 import { DialogButton } from "../components/dialog";
 import { Badge, Empty, Loaded, Notice } from "../components/feedback";
 import { Field, type Fields } from "../components/form";
 import { Card } from "../components/layout";
 import { Table } from "../components/table";
+import { capitalized } from "../format";
 import { useQuery } from "../requests";
 import { db } from "../session";
 
@@ -24,10 +26,28 @@ const split = (text: string, separator: string) =>
     .map((part) => part.trim())
     .filter(Boolean);
 
-/** The node would replace an existing one without a word. */
-function newName(field: Fields, existing: { name: string }[]): string {
-  if (existing.some(({ name }) => name === field("name"))) throw new Error(`${field("name")} exists already. Edit it instead.`);
-  return field("name");
+interface EditButtonProps {
+  kind: "role" | "account";
+  /** Missing for a new one. */
+  name: string | undefined;
+  existing: { name: string }[];
+  onSave: (name: string, field: Fields) => Promise<void>;
+  children: ComponentChildren;
+}
+
+function EditButton({ kind, name, existing, onSave, children }: EditButtonProps) {
+  const save = async (field: Fields) => {
+    // The node would replace an existing one without a word.
+    if (!name && existing.some((one) => one.name === field("name"))) throw new Error(`${field("name")} exists already. Edit it instead.`);
+    await onSave(name ?? field("name"), field);
+  };
+  const title = name ? `${capitalized(kind)} ${name}` : `New ${kind}`;
+  return (
+    <DialogButton label={name ? "Edit" : title} look={name ? "link" : "primary"} title={title} confirm="Save" onConfirm={save}>
+      {!name && <Field label="Name" name="name" required />}
+      {children}
+    </DialogButton>
+  );
 }
 
 export function Policy() {
@@ -65,28 +85,18 @@ function Roles({ policy, change }: PolicyProps) {
     ...policy.accounts.filter(({ roles }) => roles.includes(name)).map((account) => account.name),
     ...policy.libraries.filter(({ roles }) => roles.includes(name)).map(({ library }) => `library ${library}`),
   ];
-  const editor = (role?: Role) => {
-    const save = async (field: Fields) =>
-      change({ case: "setRole", value: { name: role?.name ?? newName(field, policy.roles), rules: split(field("rules"), "\n") } });
-    return (
-      <DialogButton
-        label={role ? "Edit" : "New role"}
-        look={role ? "link" : "primary"}
-        title={role ? `Role ${role.name}` : "New role"}
-        confirm="Save"
-        onConfirm={save}
-      >
-        {!role && <Field label="Name" name="name" required />}
-        <Field
-          label="Rules"
-          name="rules"
-          rows={5}
-          defaultValue={role?.rules.join("\n")}
-          hint="One in each line, such as `allow read,write prefix=orders/`. Deny beats allow, and no rule means no."
-        />
-      </DialogButton>
-    );
-  };
+  const save = (name: string, field: Fields) => change({ case: "setRole", value: { name, rules: split(field("rules"), "\n") } });
+  const editor = (role?: Role) => (
+    <EditButton kind="role" name={role?.name} existing={policy.roles} onSave={save}>
+      <Field
+        label="Rules"
+        name="rules"
+        rows={5}
+        defaultValue={role?.rules.join("\n")}
+        hint="One in each line, such as `allow read,write prefix=orders/`. Deny beats allow, and no rule means no."
+      />
+    </EditButton>
+  );
   const actions = (role: Role) =>
     BUILT_IN.includes(role.name) ? (
       <Badge>built in</Badge>
@@ -124,37 +134,26 @@ function Roles({ policy, change }: PolicyProps) {
 }
 
 function Accounts({ policy, change }: PolicyProps) {
-  const editor = (account?: Account) => {
-    const save = async (field: Fields) => {
-      const name = account?.name ?? newName(field, policy.accounts);
-      await change({ case: "setAccount", value: { name, roles: split(field("roles"), ","), password: field("password") || undefined } });
-    };
-    return (
-      <DialogButton
-        label={account ? "Edit" : "New account"}
-        look={account ? "link" : "primary"}
-        title={account ? `Account ${account.name}` : "New account"}
-        confirm="Save"
-        onConfirm={save}
-      >
-        {!account && <Field label="Name" name="name" required />}
-        <Field
-          label="Roles"
-          name="roles"
-          defaultValue={account?.roles.join(", ")}
-          hint={`With commas between them: ${policy.roles.map(({ name }) => name).join(", ")}.`}
-        />
-        <Field
-          label="Password"
-          name="password"
-          type="password"
-          autocomplete="new-password"
-          required={!policy.enforced && !account?.hasPassword}
-          hint={account?.hasPassword ? "Leave it empty to keep the present one." : undefined}
-        />
-      </DialogButton>
-    );
-  };
+  const save = (name: string, field: Fields) =>
+    change({ case: "setAccount", value: { name, roles: split(field("roles"), ","), password: field("password") || undefined } });
+  const editor = (account?: Account) => (
+    <EditButton kind="account" name={account?.name} existing={policy.accounts} onSave={save}>
+      <Field
+        label="Roles"
+        name="roles"
+        defaultValue={account?.roles.join(", ")}
+        hint={`With commas between them: ${policy.roles.map(({ name }) => name).join(", ")}.`}
+      />
+      <Field
+        label="Password"
+        name="password"
+        type="password"
+        autocomplete="new-password"
+        required={!policy.enforced && !account?.hasPassword}
+        hint={account?.hasPassword ? "Leave it empty to keep the present one." : undefined}
+      />
+    </EditButton>
+  );
   const actions = (account: Account) => (
     <>
       {editor(account)}

@@ -19,7 +19,6 @@ interface FieldProps {
   name: string;
   hint?: string;
   defaultValue?: string;
-  placeholder?: string;
   /** Makes it a text area. */
   rows?: number;
   type?: "password" | "number" | "datetime-local";

@@ -46,10 +46,9 @@ export function LibraryPage({ name, tab }: { name: string; tab: string }) {
       throw new Error("Nothing was saved, since somebody has just saved another version. Look at it first.");
     }
     const request = { name, source: utf8(source.data!), stageOnly: newest !== undefined, uploadedBy: identity.caller };
-    const saved = await db.raw.send(Procedures.method.uploadLibrary, request);
+    await db.raw.send(Procedures.method.uploadLibrary, request);
     setDraft(undefined);
     library.reload();
-    return saved.library!.version;
   });
   const { activeVersion = 0n, canaryVersion = 0n, canaryPercent } = library.data?.activation ?? {};
   const badges = (

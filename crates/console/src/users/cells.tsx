@@ -2,13 +2,11 @@
 import type { Cell } from "cirrus-db";
 import type { SqlCell, SqlColumn } from "cirrus-db/v1/sql";
 import { useState } from "preact/hooks";
-import { escapeText, preview, SHOWN_BYTES_MAX, textIfValid, unescapeBytes, utf8 } from "../bytes";
+import { escapeText, preview, PREVIEW_BYTES, SHOWN_BYTES_MAX, textIfValid, unescapeBytes, utf8 } from "../bytes";
 import { Field, type Fields, Select } from "../components/form";
 import type { Column } from "../components/table";
 import { size } from "../format";
 import type { TableColumn } from "./schema";
-
-const PREVIEW_BYTES = 160;
 
 /** Here, every integer is a `bigint`, and every real a `number`. The client would take 1.0 for an integer. */
 export function decodeCell({ kind }: SqlCell): Cell {
