@@ -4,7 +4,7 @@ use cirrus_access::Action;
 use cirrus_proto::v1;
 
 use crate::authorization::Need;
-use crate::metering::{Meter, charge_own_user};
+use crate::metering::charge_own_user;
 use crate::streams::verification;
 
 operations! {
@@ -13,7 +13,7 @@ operations! {
             front.node.cluster().check_speaks_for_cluster()?;
             // Clients need the plain status to route their requests, so that is free. Details count for a token's user.
             if request.scope() != v1::StatusScope::Unspecified && context.share.user != 0 {
-                drop(Meter::new(front.node.evaluators(), &context.caller, &context.caller.only_user).enter(context.deadline).await?);
+                charge_own_user(front.node.evaluators(), context).await?;
             }
             let mut status = front.node.surveyor().status_in(request.scope()).await;
             // As for usage, only those who look after the cluster learn the names of other users.
