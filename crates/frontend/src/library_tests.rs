@@ -7,7 +7,8 @@ use std::time::Duration;
 use cirrus_cluster::Definitions;
 use cirrus_proto::internal::v1::test_worker_message::Kind;
 use cirrus_proto::internal::v1::{TestJob, TestWorkerMessage};
-use cirrus_proto::name::is_name;
+use cirrus_proto::limits::Limits;
+use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{
     GetLibraryResponse, SqlGetSchemaRequest, SqlListSchemasRequest, TestLibraryRequest, TestLibraryResponse, TestResult,
 };
@@ -26,14 +27,13 @@ const REPORT_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 pub(crate) async fn run(
     definitions: &Definitions,
+    limits: Limits,
     request: TestLibraryRequest,
     deadline: Instant,
 ) -> Result<TestLibraryResponse, Failure> {
-    if !is_name(&request.name) {
-        return Err(Failure::invalid_field("name", "must have 1 to 64 letters, digits, '_' and '-'"));
-    }
-    definitions.check_source("source", &request.source)?;
-    definitions.check_source("tests", &request.tests)?;
+    check_name("name", &request.name)?;
+    limits.check_source("source", &request.source)?;
+    limits.check_source("tests", &request.tests)?;
     let mut job = TestJob { request: Some(request), schemas: Vec::new() };
     for listed in definitions.list_schemas(SqlListSchemasRequest {}, deadline).await?.schemas {
         job.schemas

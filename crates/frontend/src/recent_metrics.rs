@@ -7,7 +7,7 @@ use std::time::Duration;
 use cirrus_cluster::{ClusterView, Surveyor};
 use cirrus_evaluator::Evaluators;
 use cirrus_proto::Failure;
-use cirrus_proto::name::is_name;
+use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{GetMetricsRequest, GetMetricsResponse, MetricsSample};
 use parking_lot::Mutex;
 
@@ -87,8 +87,8 @@ impl RecentMetrics {
     }
 
     pub(crate) async fn get(&self, request: GetMetricsRequest) -> Result<GetMetricsResponse, Failure> {
-        if !request.library.is_empty() && !is_name(&request.library) {
-            return Err(Failure::invalid_field("library", "must have 1 to 64 letters, digits, '_' and '-'"));
+        if !request.library.is_empty() {
+            check_name("library", &request.library)?;
         }
         let others = if request.local { Vec::new() } else { self.surveyor.metrics_of_others(&request).await };
         let (mut sums, mut unreachable_node_ids) = (self.series.lock().select(&request), Vec::new());

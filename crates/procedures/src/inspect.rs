@@ -56,9 +56,7 @@ pub fn inspect(
     resolve: &Resolve<'_>,
 ) -> Result<Inspected, Failure> {
     check_library_name(name)?;
-    if source.len() > limits.library_bytes {
-        return Err(Failure::too_large(Reason::LibraryTooLarge, "source", source.len(), limits.library_bytes));
-    }
+    limits.check_source("source", source)?;
     let bytecode = compile(name, source)?;
     let machine = VirtualMachine::new(Arc::default(), Platform::default(), extension).map_err(Failure::internal)?;
     machine.begin(limits, None).map_err(|error| invalid(name, &error))?;

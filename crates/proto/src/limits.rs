@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
+use crate::{Failure, Reason};
+
 /// If an import of a database has stored nothing for this long, its node is assumed to have failed, and another import may replace it.
 pub const IMPORT_ABANDONED_AFTER_MS: u64 = 10_000;
 
@@ -64,6 +66,17 @@ impl Limits {
         session_replies: 4096,
         session_idle_ms: 10 * 60 * 1000,
     };
+
+    /// Checks the length of the Lua source in a request's field.
+    ///
+    /// # Errors
+    /// LIBRARY_TOO_LARGE.
+    pub fn check_source(&self, field: &str, source: &[u8]) -> Result<(), Failure> {
+        if source.len() > self.library_bytes {
+            return Err(Failure::too_large(Reason::LibraryTooLarge, field, source.len(), self.library_bytes));
+        }
+        Ok(())
+    }
 }
 
 impl Default for Limits {

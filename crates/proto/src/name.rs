@@ -11,6 +11,17 @@ pub fn is_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= NAME_CHARACTERS_MAX && name.chars().all(allowed)
 }
 
+/// Checks a request's field that names a library or a schedule.
+///
+/// # Errors
+/// INVALID_FIELD.
+pub fn check_name(field: &str, name: &str) -> Result<(), Failure> {
+    match is_name(name) {
+        true => Ok(()),
+        false => Err(Failure::invalid_field(field, "must be 1 to 64 letters, digits, '_' or '-'")),
+    }
+}
+
 /// A procedure's name: "library.function", or "library@version.function" for a specific version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcedureName<'a> {

@@ -54,23 +54,10 @@ impl Definitions {
         request: LintLibraryRequest,
         deadline: Instant,
     ) -> Result<LintLibraryResponse, Failure> {
-        self.check_source("source", &request.source)?;
+        self.cluster.limits().check_source("source", &request.source)?;
         match tokio::time::timeout_at(deadline, lint_warnings(request.source, request.is_test)).await {
             Ok(warnings) => Ok(LintLibraryResponse { warnings }),
             Err(_) => Err(Failure::new(Reason::DeadlineExceeded, "the source was not linted before the deadline")),
-        }
-    }
-
-    /// Checks the length of a source that is not uploaded.
-    ///
-    /// # Errors
-    /// LIBRARY_TOO_LARGE.
-    pub fn check_source(&self, field: &str, source: &[u8]) -> Result<(), Failure> {
-        match self.cluster.limits().library_bytes {
-            limit if source.len() > limit => {
-                Err(Failure::too_large(Reason::LibraryTooLarge, field, source.len(), limit))
-            }
-            _ => Ok(()),
         }
     }
 

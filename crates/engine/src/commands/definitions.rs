@@ -5,14 +5,14 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use cirrus_proto::Failure;
 use cirrus_proto::limits::Limits;
-use cirrus_proto::name::is_name;
+use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{
     ActivateLibraryRequest, Cause, DeleteLibraryRequest, DeleteScheduleRequest, LibraryPin, MissedTicks,
     RollbackLibraryRequest, ScheduleProcedureRequest, SetLibraryLimitsRequest, SqlPutSchemaRequest,
     SqlPutSphivedbSettingsRequest, UploadLibraryRequest,
 };
-use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
 use super::batch::at_operation;
@@ -81,10 +81,7 @@ definitions! {
 
 fn upload(request: &UploadLibraryRequest, limits: &Limits) -> Result<(), Failure> {
     name(&request.name)?;
-    let (actual, limit) = (request.source.len(), limits.library_bytes);
-    if actual > limit {
-        return Err(Failure::too_large(Reason::LibraryTooLarge, "source", actual, limit));
-    }
+    limits.check_source("source", &request.source)?;
     pins(&request.pins)?;
     author("uploaded_by", &request.uploaded_by)
 }
@@ -198,8 +195,5 @@ fn within(field: &'static str, actual: usize, unit: &str, limit: usize) -> Resul
 
 /// Checks the name of a library or a schedule.
 pub(super) fn name(name: &str) -> Result<(), Failure> {
-    match is_name(name) {
-        true => Ok(()),
-        false => Err(Failure::invalid_field("name", "must be 1 to 64 letters, digits, '_' or '-'")),
-    }
+    check_name("name", name)
 }

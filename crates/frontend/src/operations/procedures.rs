@@ -26,7 +26,7 @@ operations! {
     "Procedures/TestLibrary": v1::TestLibraryRequest => one v1::TestLibraryResponse, Need::Right(Action::Upload),
         |front, context, request| {
             let _permit = front.capacity.library_tests.admit(context.share)?;
-            front.stopping.or(library_tests::run(front.node.definitions(), request, context.deadline)).await
+            front.stopping.or(library_tests::run(front.node.definitions(), front.limits(), request, context.deadline)).await
         };
     "Procedures/ActivateLibrary": v1::ActivateLibraryRequest => one v1::ActivateLibraryResponse, Need::Right(Action::Upload),
         |front, context, request| front.node.definitions().activate_library(request, context.deadline).await;
