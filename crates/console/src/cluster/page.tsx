@@ -3,11 +3,13 @@ import { Badge, Loaded, Notice, Prose, Requires } from "../components/feedback";
 import { Card, Page } from "../components/layout";
 import { capitalized, counted } from "../format";
 import type { Query } from "../requests";
+import { useSession } from "../session";
 import { Backups, Events, Plan, Upgrade } from "./activity";
 import { ClusterMap } from "./map";
 import { Traffic } from "./traffic";
 
 export function ClusterPage({ status }: { status: Query<StatusResponse> }) {
+  const { may } = useSession();
   const { data } = status;
   if (data === undefined)
     return (
@@ -46,7 +48,7 @@ export function ClusterPage({ status }: { status: Query<StatusResponse> }) {
       )}
       <Upgrade status={data} />
       <ClusterMap status={data} isOutdated={isOutdated} />
-      <Traffic />
+      {may.cluster && <Traffic />}
       <div class="columns">
         <Card title="Moves, splits and events">
           <Requires right="cluster">

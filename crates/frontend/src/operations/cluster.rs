@@ -25,7 +25,8 @@ operations! {
         };
     "Cluster/GetMetrics": v1::GetMetricsRequest => one v1::GetMetricsResponse, Need::Credentials,
         |front, context, request| {
-            charge_own_user(front.node.evaluators(), context).await?;
+            let action = if request.library.is_empty() { Action::Cluster } else { Action::Upload };
+            front.authorizer.check_method(&context.caller, context.method, Need::LocalRightToLook(action)).await?;
             let _permit = front.capacity.metrics.admit(context.share)?;
             front.recent_metrics.get(request).await
         };

@@ -28,13 +28,13 @@ const OPEN: &str = "Security/Enroll,grpc.health.v1.Health/Check,grpc.health.v1.H
     grpc.reflection.v1.ServerReflection/ServerReflectionInfo,grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo,\
     GET /metrics,GET /livez,GET /readyz,GET /v1/openapi.json,GET /,GET /console/{file}";
 /// Need credentials, but no right.
-const FOR_EVERY_ACCOUNT: &str = "Cluster/Status,Cluster/GetMetrics,Access/CreateToken,Access/TestAccess,GET /v1/status";
+const FOR_EVERY_ACCOUNT: &str = "Cluster/Status,Access/CreateToken,Access/TestAccess,GET /v1/status";
 /// Need a right that no token for one user can have, so there is no user whose quota they could use.
 const FOR_NO_SINGLE_USER: &str = "Sql/List,\
     Access/GetAccess,Access/ChangeAccess,Access/FollowAudit,\
     Access/GetUsage,Backups/CreateBackup,Backups/GetBackupStatus,\
     Backups/ScheduleBackups,Backups/StopBackups,Backups/Restore,\
-    Cluster/Verify,Cluster/AddNode,Cluster/DrainNode,\
+    Cluster/GetMetrics,Cluster/Verify,Cluster/AddNode,Cluster/DrainNode,\
     Cluster/RemoveNode,Cluster/SplitShards,Cluster/GetPlan,\
     Cluster/PauseMoves,Cluster/ListEvents,Cluster/GetSettings,\
     Cluster/ChangeSettings,Cluster/FinalizeUpgrade,Cluster/InitCluster,Cluster/Recover,\
