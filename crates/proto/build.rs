@@ -45,6 +45,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let ordered = [
         "StoredLayout",
         "Ping",
+        "SqlConnection",
+        "SqlChange",
         "Plan",
         "ClusterSettings",
         "NodeDetails",
@@ -55,6 +57,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "StoredEncryption",
     ];
     let builder = tonic_prost_build::configure().codec_path("crate::codec::SizedCodec").bytes(".");
+    // Every request moves these enums, so their large and rare variants are boxed.
+    let boxed = [
+        "Command.kind.sql_run",
+        "Command.kind.sql_commit",
+        "Reply.kind.sql_run",
+        "Query.kind.sql_query_all",
+        "QueryResult.kind.sql_get_schema",
+        "QueryResult.kind.sql_try_upgrade",
+        "SqlCommit.step.change",
+    ];
+    let builder = boxed.iter().fold(builder, |builder, field| builder.boxed(format!(".cirrus.internal.v1.{field}")));
     ordered
         .iter()
         .fold(builder, |builder, name| {

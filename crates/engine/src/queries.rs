@@ -54,6 +54,12 @@ pub fn describe_query(query: &Query) -> QueryDescription<'_> {
             let dbname = list.request.as_ref().and_then(|request| request.dbname.as_deref());
             (Scope::Slots(list.slots), Right::ListDatabases(dbname), Source::Databases)
         }
+        Some(Kind::SqlQueryAll(page)) => {
+            let dbname = page.request.as_ref().map(|request| &request.dbname[..]);
+            let slots = page.range.as_ref().and_then(|range| range.slots);
+            (Scope::Slots(slots), Right::ListDatabases(dbname), Source::Databases)
+        }
+        Some(Kind::SqlTryUpgrade(trial)) => (Scope::Database(trial.database.as_ref()), INTERNAL, Source::Databases),
         Some(Kind::Timers(request)) => (Scope::Slots(request.slots), INTERNAL, Source::State),
         Some(Kind::ScheduleProgress(request)) => (Scope::Slots(request.slots), INTERNAL, Source::State),
         Some(

@@ -143,6 +143,14 @@ pub struct SqlLimits {
     pub open_databases: usize,
     /// Maximum memory for the open databases of one shard, in bytes.
     pub open_bytes: usize,
+    /// How long a transaction that spans requests may go without one, in milliseconds.
+    pub transaction_idle_ms: u64,
+    /// How long such a transaction may last, in milliseconds.
+    pub transaction_ms: u64,
+    /// Maximum number of such transactions on a node, open or waiting. One user may have a sixteenth of them.
+    pub transactions: usize,
+    /// Maximum memory of all these transactions, in bytes. One user may have a quarter of it, or what the largest change needs.
+    pub transaction_bytes: usize,
 }
 
 impl SqlLimits {
@@ -164,7 +172,28 @@ impl SqlLimits {
         list_databases: 1000,
         open_databases: 1000,
         open_bytes: 32 * 1024 * 1024,
+        transaction_idle_ms: 5000,
+        transaction_ms: 300_000,
+        transactions: 4096,
+        transaction_bytes: 2048 * 1024 * 1024,
     };
+
+    /// The highest value of `database_bytes`.
+    pub const DATABASE_BYTES_MAX: usize = 1 << 30;
+
+    /// Returns the limits for work that may rewrite a whole database of this size: the time once more for each 4 MiB, and memory for a
+    /// journal, a sorter and a copy.
+    #[must_use]
+    pub fn scaled_to(&self, size_bytes: usize) -> SqlLimits {
+        let factor = 1 + (size_bytes >> 22) as u64;
+        SqlLimits {
+            cpu_ms: self.cpu_ms.saturating_mul(factor),
+            upgrade_cpu_ms: self.upgrade_cpu_ms.saturating_mul(factor),
+            import_cpu_ms: self.import_cpu_ms.saturating_mul(factor.div_ceil(16)),
+            memory_bytes: self.memory_bytes.saturating_add(3 * (size_bytes >> 22 << 22)),
+            ..*self
+        }
+    }
 }
 
 impl Default for SqlLimits {

@@ -160,6 +160,8 @@ reasons! {
     SqlReplyTooLarge = "SQL_REPLY_TOO_LARGE", Aborted, FixRequest;
     /// The client read nothing from a stream for longer than the limit.
     StreamIdle = "STREAM_IDLE", Aborted, FixRequest;
+    /// A transaction that spans requests has ended before its commit, and nothing of it is written.
+    TransactionAborted = "TRANSACTION_ABORTED", Aborted, FixRequest;
     /// The database would be larger than the limit.
     DatabaseTooLarge = "DATABASE_TOO_LARGE", FailedPrecondition, FixRequest;
     /// The database does not exist.

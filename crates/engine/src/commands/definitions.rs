@@ -10,8 +10,8 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{
     ActivateLibraryRequest, Cause, DeleteLibraryRequest, DeleteScheduleRequest, LibraryPin, MissedTicks,
-    RollbackLibraryRequest, ScheduleProcedureRequest, SetLibraryLimitsRequest, SqlPutSchemaRequest,
-    SqlPutSphivedbSettingsRequest, UploadLibraryRequest,
+    RollbackLibraryRequest, ScheduleProcedureRequest, SetLibraryLimitsRequest, SqlChangeRolloutRequest,
+    SqlPutSchemaRequest, SqlPutSphivedbSettingsRequest, UploadLibraryRequest,
 };
 use prost::Message;
 
@@ -75,6 +75,7 @@ definitions! {
     SetLibraryLimits(SetLibraryLimitsRequest): Cost::Small, Space::Needed, |request, _| library_limits(request);
     ScheduleProcedure(ScheduleProcedureRequest): Cost::Small, Space::Needed, schedule;
     DeleteSchedule(DeleteScheduleRequest): Cost::Small, Space::NotNeeded, |request, _| name(&request.name);
+    SqlChangeRollout(SqlChangeRolloutRequest): Cost::Small, Space::NotNeeded, |_, _| Ok(());
     SqlPutSchema(SqlPutSchemaRequest): Cost::Long, Space::Needed, schema;
     SqlPutSphivedbSettings(SqlPutSphivedbSettingsRequest): Cost::Small, Space::Needed, |request, _| sphivedb_settings(request);
 }

@@ -4,7 +4,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
     ChangeBackups, ChangeLayout, CreateCluster, Load, NoteArchive, RegisterNode, RemoveErased, ReplaceRecord,
-    RequireCatalog, RestoreUser, RunSchedule, SecurityRecord, SplitShard, SqlUpgrade, SweepExpired,
+    RequireCatalog, RestoreUser, RunSchedule, SecurityRecord, SplitShard, SqlAdvanceRollout, SqlUpgrade, SweepExpired,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{Cause, RequestId, SlotRange};
@@ -124,6 +124,12 @@ impl Internal for SqlUpgrade {
 
     fn check(&self) -> Result<(), Failure> {
         sql::named_database(self.database.as_ref()).map(drop)
+    }
+}
+
+impl Internal for SqlAdvanceRollout {
+    fn summary(&self) -> (Properties, Scope<'_>) {
+        (Properties::new(Cause::Definition, Shards::Catalog, Cost::Small, Space::NotNeeded), Scope::Shard)
     }
 }
 

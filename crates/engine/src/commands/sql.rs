@@ -2,9 +2,10 @@
 
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{SqlExecute, SqlImport, SqlRemove};
+use cirrus_proto::internal::v1::{Command, SqlCommit, SqlExecute, SqlImport, SqlRemove, sql_commit};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{Cause, RequestId, SqlCell, SqlDatabase, SqlExecuteRequest, SqlStatement};
+use cirrus_proto::v1::sql_run_request::Action;
+use cirrus_proto::v1::{Cause, RequestId, SqlCell, SqlDatabase, SqlExecuteRequest, SqlRunRequest, SqlStatement};
 use prost::Message;
 
 use super::description::{Cost, Description, Properties, Require, Right, Shards, Space, has_request_id};
@@ -86,6 +87,76 @@ impl Description for SqlImport {
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
         // The answer shows whether the database existed.
+        require_both(self.database.as_ref(), require)
+    }
+}
+
+impl Description for SqlRunRequest {
+    fn request_id(&self) -> Option<&RequestId> {
+        self.request_id.as_ref()
+    }
+
+    fn without_request_id(&self) -> Option<Kind> {
+        Some(Kind::SqlRun(Box::new(Self { request_id: None, ..self.clone() })))
+    }
+
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Sql, Shards::Data, Cost::Sql, Space::NotNeeded)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Database(self.database.as_ref())
+    }
+
+    fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+        named_database(self.database.as_ref())?;
+        if let Some(connection) = &self.connection
+            && connection.handle.len() != 16
+            && (connection.transaction != 0 || !connection.handle.is_empty())
+        {
+            return Err(Failure::invalid_field("connection", "is not one that a response gave"));
+        }
+        match &self.action {
+            Some(Action::Statement(statement)) => statements(std::slice::from_ref(statement), limits),
+            _ => Ok(()),
+        }
+    }
+
+    /// The right to write is checked once SQLite has found that the statement writes.
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        require(Right::ReadDatabase(self.database.as_ref()))
+    }
+}
+
+impl Description for SqlCommit {
+    fn request_id(&self) -> Option<&RequestId> {
+        self.request_id.as_ref()
+    }
+
+    /// A repeated request may write other pages, so the request id is bound to the request itself.
+    fn without_request_id(&self) -> Option<Kind> {
+        let origin = Command::decode(self.origin.clone()).ok().and_then(|origin| origin.kind);
+        origin.or_else(|| Some(Kind::SqlCommit(Box::default())))
+    }
+
+    fn properties(&self) -> Properties {
+        let cause = if self.is_upgrade { Cause::SqlUpgrade } else { Cause::Sql };
+        let (cost, space) = match self.step {
+            Some(sql_commit::Step::Stage(_) | sql_commit::Step::Change(_)) => (Cost::Long, Space::Needed),
+            _ => (Cost::Small, Space::NotNeeded),
+        };
+        Properties::new(cause, Shards::Data, cost, space).leaders_own()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Database(self.database.as_ref())
+    }
+
+    fn validate(&self, _: &Limits) -> Result<(), Failure> {
+        named_database(self.database.as_ref()).map(drop)
+    }
+
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
         require_both(self.database.as_ref(), require)
     }
 }

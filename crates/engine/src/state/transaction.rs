@@ -58,6 +58,7 @@ pub struct Transaction<'v> {
     limits: Limits,
     writes: WriteSet,
     read_only: bool,
+    is_discarded: bool,
     /// The total size of the values that were looked up.
     read_bytes: Cell<usize>,
     read_bytes_max: usize,
@@ -92,6 +93,7 @@ impl<'v> Transaction<'v> {
             limits: *limits,
             writes: WriteSet::default(),
             read_only: false,
+            is_discarded: false,
             read_bytes: Cell::new(0),
             read_bytes_max: limits.write_set_bytes.saturating_mul(READ_PER_WRITTEN_BYTE),
             admitted: None,
@@ -106,7 +108,12 @@ impl<'v> Transaction<'v> {
     /// Whether this run will be thrown away, since it has met a lock or missed another shard's data. It must leave no traces.
     #[inline]
     pub fn is_discarded(&self) -> bool {
-        self.isolation.is_some_and(IsolatedView::is_discarded)
+        self.is_discarded || self.isolation.is_some_and(IsolatedView::is_discarded)
+    }
+
+    /// Notes that this run will be thrown away, since the command must wait.
+    pub fn discard(&mut self) {
+        self.is_discarded = true;
     }
 
     /// Returns what a procedure must see in each run, if this is a transaction across shards.

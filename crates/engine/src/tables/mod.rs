@@ -150,8 +150,7 @@ fn is_secret(key: &[u8]) -> bool {
 /// Whether an entry of the catalog belongs to a library, a schedule or a schema. A restore copies these entries. All others describe
 /// one cluster.
 pub fn is_definition(key: &[u8]) -> bool {
-    const PREFIXES: [&str; 6] =
-        ["library", "deleted-library/", "schedule/", "last-schedule", "sql-schema/", "sphivedb"];
+    const PREFIXES: [&str; 6] = ["library", "deleted-library/", "schedule/", "last-schedule", "sql-", "sphivedb"];
     PREFIXES.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
 }
 
