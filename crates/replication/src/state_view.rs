@@ -2,12 +2,13 @@
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_engine::{View, ViewError, Visit};
 use cirrus_proto::cipher::{Cipher, is_sealed, no_cipher};
 use cirrus_proto::internal::v1::Table;
-use cirrus_storage::{InMemory, ShardState, StateSnapshot, StorageError};
+use cirrus_storage::{InMemory, PinnedState, ShardState, StateSnapshot, StorageError};
 
 /// The newest state. Each single read or scan is consistent, but successive ones may see different states. This makes no difference to the
 /// executor, whose overlay already contains the effects that are applied between two reads.
@@ -138,5 +139,34 @@ impl View for SnapshotView<'_> {
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<(), ViewError> {
         scan_opened(self.1, table, visit, |visit| self.0.scan(table, start, end, visit))
+    }
+}
+
+self_cell::self_cell!(
+    struct SnapshotCell {
+        owner: (PinnedState, Arc<ShardState>),
+        #[covariant]
+        dependent: SnapshotView,
+    }
+);
+
+/// A [`SnapshotView`] that borrows nothing, and so can be kept between requests. It keeps the state's old values from being deleted.
+pub struct OwnedSnapshot(SnapshotCell);
+
+impl OwnedSnapshot {
+    /// Takes a snapshot of the newest state.
+    pub fn of(state: &Arc<ShardState>) -> Self {
+        let owner = (state.pin(), state.clone());
+        OwnedSnapshot(SnapshotCell::new(owner, |(pinned, state)| SnapshotView(pinned.snapshot(), state.cipher())))
+    }
+}
+
+impl View for OwnedSnapshot {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        self.0.borrow_dependent().get(table, key)
+    }
+
+    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+        self.0.borrow_dependent().scan(table, start, end, visit)
     }
 }

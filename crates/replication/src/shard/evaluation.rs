@@ -312,6 +312,7 @@ impl Batcher {
                     break;
                 }
                 Err(Stopped::NeedsOwnThread) => Err(Failure::internal("a command gave up its own thread")),
+                Err(Stopped::Waits) => Err(Failure::internal("a command waits for nothing")),
                 Err(Stopped::Yielded) => match &mut self.evaluator {
                     Some(evaluator) => {
                         metrics::counter!("cirrus_commands_yielded_total", "shard" => self.shard_id.to_string())
@@ -402,6 +403,9 @@ impl Batcher {
             return Ok(Err(Obstacle::of_run(interruption, boundary, cpu.unwrap_or_default())?));
         }
         batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
+        if let Some(wait) = matches!(evaluated, Err(Stopped::Waits)).then(|| evaluator.take_wait()).flatten() {
+            return Ok(Err(Box::new(Obstacle::Database(wait))));
+        }
         let evaluated = evaluated?;
         let (mut effects, mut head) = transaction.finish();
         let seal = |effects: &[pb::Effect]| {

@@ -9,6 +9,7 @@ use cirrus_engine::{ShardHead, Transaction};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Command, Effect, Reply};
 use cirrus_proto::v1::SlotRange;
+use futures::future::BoxFuture;
 
 /// Runs commands. Owns the tools that they need, such as Luau VMs and SQLite connections.
 pub trait Evaluator: Send + 'static {
@@ -38,6 +39,11 @@ pub trait Evaluator: Send + 'static {
     /// must not yield again.
     fn resume(&mut self, _prepared: Prepared, _may_yield: bool) {}
 
+    /// Returns what the last command [waits](Stopped::Waits) for.
+    fn take_wait(&mut self) -> Option<Wait> {
+        None
+    }
+
     /// Returns the user with whose key one of a command's effects is sealed, if the cluster encrypts. `None`: it holds no user's data.
     fn sealed_for<'a>(&self, _command: &'a Command, _effect: &'a Effect) -> Option<Cow<'a, [u8]>> {
         None
@@ -49,6 +55,12 @@ pub type Preparation = Box<dyn FnOnce(&mut Transaction<'_>) -> Prepared + Send>;
 
 /// The result of a [`Preparation`]. The evaluator must check whether it still holds.
 pub type Prepared = Box<dyn Any + Send + Sync>;
+
+/// Ends when a command may be evaluated again, or must fail. It is dropped at the command's deadline.
+pub type Wait = BoxFuture<'static, Result<Grant, Failure>>;
+
+/// What a command has waited for, such as its turn at a lock. It is kept until the command has been evaluated.
+pub type Grant = Box<dyn Any + Send + Sync>;
 
 /// The thread on which a command is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +82,8 @@ pub enum Stopped {
     NeedsOwnThread,
     /// The command is slow: run its [`Evaluator::preparation`] in the background, and then evaluate it again.
     Yielded,
+    /// The command needs a database that is in use: park it until its [`Wait`] has ended, and then evaluate it again.
+    Waits,
 }
 
 impl From<Failure> for Stopped {

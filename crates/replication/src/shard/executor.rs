@@ -38,6 +38,7 @@ use crate::raft::splits::Splits;
 use crate::raft::state_machine::read_fence;
 use crate::raft::types::{ApplyOutcome, Completion, ProposalBytes, WriteResult};
 use crate::shard::evaluation::{Batch, BatchInput, Evaluation, EvaluationError, PendingReply};
+use crate::shard::evaluator::Grant;
 use crate::shard::load::Load;
 use crate::shard::mailbox::{Executed, Inbox, Mailbox, Message, Settlement};
 use crate::shard::queue::{Queue, Task};
@@ -113,6 +114,7 @@ impl Executor {
                     Message::Prepared { id, prepared } => waiting.prepared(id, prepared),
                     Message::Resume { id } => waiting.resume(id),
                     Message::Unblock { barrier } => waiting.unblock(barrier),
+                    Message::Waited { id, outcome } => self.end_wait(&mut waiting, id, *outcome),
                     Message::Stop => {
                         let failure = Failure::new(Reason::ShuttingDown, "the node is stopping");
                         return self.reject_all(&mut waiting, &failure);
@@ -180,6 +182,19 @@ impl Executor {
         if leading.broken && leading.in_flight == 0 { self.begin(leading.term) } else { Some(leading) }
     }
 
+    fn end_wait(&self, waiting: &mut Queue, id: u64, outcome: Result<Grant, Failure>) {
+        let mut woken = waiting.parking.take_waited(id);
+        match (woken.first_mut(), outcome) {
+            (None, _) => {}
+            (Some(envelope), Ok(grant)) => envelope.grant = Some(grant),
+            (Some(_), Err(failure)) => {
+                self.inbox.release(1);
+                woken.remove(0).answer(Err(failure));
+            }
+        }
+        waiting.put_all_back(woken);
+    }
+
     fn reject_all(&self, waiting: &mut Queue, failure: &Failure) {
         let envelopes = waiting.take_all();
         self.inbox.release(envelopes.len());
@@ -238,6 +253,12 @@ impl Executor {
             self.propose(&mut leading, batch).await;
         }
         self.proposes_at = self.proposes_at.into_iter().chain(waiting.parking.due_at()).min();
+        while let Some((id, deadline, wait)) = waiting.parking.new_waits.pop_front() {
+            let mailbox = self.mailbox.clone();
+            tokio::spawn(tokio::time::timeout_at(deadline, async move {
+                mailbox.tell(Message::Waited { id, outcome: Box::new(wait.await) });
+            }));
+        }
         while let Some((id, task)) = waiting.next_task() {
             let mailbox = self.mailbox.clone();
             match task {

@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::shard::Submitted;
-use crate::shard::evaluator::Prepared;
+use crate::shard::evaluator::{Grant, Prepared};
 use crate::shard::transactions::parking::Reservation;
 use crate::shard::transactions::run::Run;
 
@@ -45,6 +45,7 @@ pub(crate) struct Envelope {
     pub(crate) run: Option<Arc<Run>>,
     /// Set once the command has met a lock.
     pub(crate) reservation: Option<Box<Reservation>>,
+    pub(crate) grant: Option<Grant>,
 }
 
 impl Envelope {
@@ -69,6 +70,7 @@ impl Envelope {
             prepared: None,
             run: None,
             reservation: None,
+            grant: None,
         };
         (envelope, Submitted { shard_id, reply, claimed, deadline })
     }
@@ -118,6 +120,11 @@ pub(crate) enum Message {
     /// A command that was handed over has its answer, so the later ones of its pipeline may run.
     Unblock {
         barrier: u64,
+    },
+    /// The wait of a parked command has ended.
+    Waited {
+        id: u64,
+        outcome: Box<Result<Grant, Failure>>,
     },
     /// The window lets the next proposal leave, or a parked command is due.
     Due,

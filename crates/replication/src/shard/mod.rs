@@ -309,6 +309,11 @@ impl Shard {
         &self.load
     }
 
+    /// Returns the limits on requests.
+    pub fn limits(&self) -> cirrus_proto::limits::Limits {
+        self.limits.get()
+    }
+
     /// Returns the shard's clock.
     pub fn clock(&self) -> &Arc<ShardClock> {
         &self.clock

@@ -69,7 +69,7 @@ impl Queue {
         self.ready.push_front(envelope);
     }
 
-    fn put_all_back(&mut self, envelopes: Vec<Envelope>) {
+    pub(crate) fn put_all_back(&mut self, envelopes: Vec<Envelope>) {
         envelopes.into_iter().rev().for_each(|envelope| self.put_back(envelope));
     }
 

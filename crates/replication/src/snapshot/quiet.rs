@@ -69,9 +69,38 @@ impl Activity {
 
     /// Whether a period has just ended in which the shard was quiet. A period of zero never ends.
     pub(crate) fn was_quiet(&mut self, period: Duration, last_index: u64, log: &impl Sizes) -> bool {
-        if period.is_zero() || self.began.elapsed() < period {
+        // A period begins anew as soon as it has too many writes. At its end, that could take twice as long.
+        let is_busy = last_index != self.after_index && log.bytes_after(self.after_index) >= QUIET_BYTES_MAX;
+        if !is_busy && (period.is_zero() || self.began.elapsed() < period) {
             return std::mem::take(&mut self.repeats);
         }
-        log.bytes_after(std::mem::replace(self, Activity::new(last_index)).after_index) < QUIET_BYTES_MAX
+        *self = Activity::new(last_index);
+        !is_busy
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A log with one large entry.
+    struct Burst;
+
+    impl Sizes for Burst {
+        fn bytes_after(&self, index: u64) -> u64 {
+            if index == 0 { QUIET_BYTES_MAX } else { 0 }
+        }
+
+        fn index_before(&self, _: u64, _: u64) -> Option<u64> {
+            unreachable!("only sizes are asked for")
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shard_is_quiet_one_period_after_its_last_burst() {
+        let (mut activity, period) = (Activity::new(0), Duration::from_secs(20));
+        assert!(!activity.was_quiet(period, 1, &Burst));
+        tokio::time::advance(period).await;
+        assert!(activity.was_quiet(period, 1, &Burst));
     }
 }

@@ -17,6 +17,7 @@ use super::handover::MailboxPermit;
 use super::parking::{Parking, Reservation, order};
 use super::run::OpenIds;
 use super::{ContentionMeter, Handover, RunOutcome};
+use crate::shard::evaluator::Wait;
 use crate::shard::mailbox::{Envelope, Executed, Mailbox, QueueDepth};
 use crate::shard::queue::Queue;
 
@@ -33,6 +34,8 @@ pub(crate) enum Obstacle {
     OtherShards(Needs, u32),
     /// Its transaction cannot commit any more.
     Closed,
+    /// A database that is in use.
+    Database(Wait),
 }
 
 impl Obstacle {
@@ -128,6 +131,7 @@ impl Conflicts {
     pub(crate) fn divert(&self, envelope: Envelope, obstacle: Obstacle, now_ms: u64, parking: &mut Parking) {
         match obstacle {
             Obstacle::Locks(blocked, is_reserved) => self.wait_or_die(envelope, blocked, is_reserved, now_ms, parking),
+            Obstacle::Database(wait) => self.wait_for_database(envelope, wait, parking),
             Obstacle::Closed => discard(envelope, RunOutcome::Closed),
             Obstacle::OtherShards(needs, _) if envelope.run.is_some() => {
                 discard(envelope, RunOutcome::Incomplete(needs))
@@ -143,6 +147,26 @@ impl Conflicts {
                 }
             }
         }
+    }
+
+    /// The wait may take seconds, so a command fails instead if other users would have to wait for it: if it holds locks on them, or
+    /// belongs to a round of schedules.
+    fn wait_for_database(&self, mut envelope: Envelope, wait: Wait, parking: &mut Parking) {
+        let (id, deadline) = (rand::random(), envelope.deadline);
+        parking.new_waits.push_back((id, deadline, wait));
+        let holds_up_others = match &envelope.command.kind {
+            Some(Kind::Lock(lock)) => !lock.may_wait,
+            kind => envelope.run.is_some() || matches!(kind, Some(Kind::RunSchedule(_))),
+        };
+        if holds_up_others {
+            let failure = Failure::new(Reason::DatabaseBusy, "a database is in a transaction, or is being upgraded");
+            return envelope.answer(Err(failure.retry_after(BEHIND_RESERVATION_MAX)));
+        }
+        // Two commands that kept their turns at other databases could wait for each other.
+        (envelope.grant, envelope.reservation) = (None, None);
+        envelope.unclaim();
+        self.depth.requeue();
+        parking.park(envelope, vec![id], deadline);
     }
 
     /// Whoever holds locks waits only for younger transactions, so no transactions wait for each other in a circle.

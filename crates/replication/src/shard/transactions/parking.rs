@@ -1,11 +1,13 @@
 //! The commands that wait for locks. The shard goes on with all others, except for the later commands of their pipelines.
 
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 use cirrus_engine::transactions::Footprint;
 use cirrus_proto::internal::v1::{Age, Caller};
 use tokio::time::Instant;
 
+use crate::shard::evaluator::Wait;
 use crate::shard::mailbox::Envelope;
 
 /// What a command has waited for. Younger transactions cannot lock it while the command is parked, so that the command does not starve.
@@ -25,13 +27,15 @@ pub(crate) struct Parking {
     parked: Vec<Parked>,
     barriers: Vec<Barrier>,
     last_barrier: u64,
+    /// The waits that the executor has not started yet, with their ids and deadlines.
+    pub(crate) new_waits: VecDeque<(u64, Instant, Wait)>,
     /// No parked command is due earlier.
     due_at: Option<Instant>,
 }
 
 struct Parked {
     envelope: Envelope,
-    /// The transactions whose releases it waits for. Empty if it waits for a reservation.
+    /// The transactions whose releases it waits for, or the id of its [`Wait`]. Empty if it waits for a reservation.
     holders: Vec<u64>,
     due_at: Instant,
     barrier: Option<u64>,
@@ -109,6 +113,11 @@ impl Parking {
             parked.holders.retain(|holder| *holder != transaction_id);
             parked.holders.is_empty()
         })
+    }
+
+    /// Returns the command whose wait has ended, followed by those behind it.
+    pub(crate) fn take_waited(&mut self, id: u64) -> Vec<Envelope> {
+        self.take(|parked| parked.holders == [id])
     }
 
     /// Returns the chosen commands, the oldest first, each followed by those behind it.
