@@ -8,7 +8,7 @@ use cirrus_engine::View;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::TableDifference;
 
-use crate::schema::quoted;
+use crate::text::ddl::quoted;
 use crate::{Cell, DatabaseId, Databases, Part, Request, Statement};
 
 impl Databases {

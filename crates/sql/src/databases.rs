@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use cirrus_engine::{Transaction, View};
-use cirrus_proto::internal::v1::{StoredDatabase, StoredSchemaFailure, Table};
+use cirrus_proto::internal::v1::{StoredDatabase, Table};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
@@ -17,10 +17,10 @@ use crate::limits::budget::{Budget, Stop};
 use crate::limits::memory::Allowance;
 use crate::limits::spent::Spent;
 use crate::prepared::{Basis, Outcome, Preparation, Prepared};
-use crate::request::Request;
-use crate::schema::Schema;
+use crate::request::{Request, Staging};
+use crate::schema::{Schema, failure};
 use crate::sqlite::authorizer::{Authorizer, Mode};
-use crate::sqlite::connection::{self, Purpose, forget_request};
+use crate::sqlite::connection::{self, Purpose};
 use crate::sqlite::errors;
 use crate::sqlite::file::{File, Written};
 use crate::sqlite::running::{Committed, Reads, Running, run};
@@ -28,10 +28,7 @@ use crate::sqlite::session::Session;
 use crate::statement::{ResultSet, TakeParts};
 use crate::statistics::Statistics;
 use crate::storage::keys::{entry_key, page_prefix};
-use crate::storage::stored::{Stored, live_entry, new_generation, not_found, store};
-
-/// Maximum length of the error message that is stored with a database after a failed upgrade, in characters.
-const FAILURE_MESSAGE_CHARACTERS: usize = 300;
+use crate::storage::stored::{Stored, live_entry, new_entry, new_generation, not_found, size_bytes, store};
 
 /// The outcome of [`Databases::execute`].
 #[derive(Clone, Debug, PartialEq)]
@@ -171,11 +168,37 @@ impl Databases {
     pub fn execute(&mut self, transaction: &mut Transaction<'_>, request: Request<'_>) -> Result<Executed, Failure> {
         self.spent = Spent::default();
         request.check(&self.limits)?;
+        if request.staging == Staging::Request && request.is_vacuum() {
+            return Err(Staging::Request.needed());
+        }
+        let before = live_entry(transaction, request.database)?;
+        self.write(transaction, before.as_ref(), request).map_err(|failure| {
+            let gets_more = before.is_some_and(|entry| self.limits.scaled_to(size_bytes(&entry)) != self.limits);
+            match failure.reason {
+                Reason::SqlTimeout | Reason::SqlMemory if gets_more && request.staging == Staging::Request => {
+                    Staging::Request.needed()
+                }
+                _ => failure,
+            }
+        })
+    }
+
+    fn write(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        before: Option<&StoredDatabase>,
+        request: Request<'_>,
+    ) -> Result<Executed, Failure> {
         let id = request.database;
-        let before = live_entry(transaction, id)?;
-        let evaluated = self.evaluate(transaction, before.as_ref(), request, Access::Execute, transaction.now_ms())?;
+        let evaluated = self.evaluate(transaction, before, request, Access::Execute, transaction.now_ms())?;
+        let large = if evaluated.upgraded { Staging::Upgrade } else { Staging::Request };
+        if large <= request.staging
+            && !evaluated.written.fits(id, &evaluated.entry, transaction.limits().write_set_bytes)
+        {
+            return Err(large.needed());
+        }
         let (generation, stored) =
-            store(transaction, id, before.as_ref(), evaluated.entry, (&evaluated.written, evaluated.generation))?;
+            store(transaction, id, before, evaluated.entry, (&evaluated.written, evaluated.generation))?;
         self.count(stored, evaluated.upgraded);
         if let Some(open) = evaluated.open {
             self.open.put(id, Open { generation, ..open });
@@ -184,7 +207,7 @@ impl Databases {
     }
 
     /// Runs read-only statements on committed state. `now_ms` is the time that `datetime('now')` returns. If the database has an older
-    /// schema version, it is upgraded for this query only.
+    /// schema version, it is upgraded for this query only. If that fails, the query reads the old version.
     ///
     /// Fails like [`Databases::execute`], with `DATABASE_NOT_FOUND`, and with `SQL_READ_ONLY` if a statement writes.
     pub fn query(&mut self, view: &dyn View, now_ms: u64, request: Request<'_>) -> Result<Vec<ResultSet>, Failure> {
@@ -230,6 +253,10 @@ impl Databases {
         if before.is_none() && request.schema.is_none() {
             return Err(not_found(request.database));
         }
+        let stored = request.schema.zip(before.as_ref()).filter(|_| request.staging >= Staging::Upgrade);
+        if stored.is_some_and(|(schema, entry)| schema.needs_stored_upgrade(entry, now_ms)) {
+            return Err(Staging::Upgrade.needed());
+        }
         self.read(reads, before.as_ref(), now_ms, request, parts)
     }
 
@@ -239,9 +266,14 @@ impl Databases {
         before: Option<&StoredDatabase>,
         now_ms: u64,
         request: Request<'_>,
-        parts: Option<&mut TakeParts<'_>>,
+        mut parts: Option<&mut TakeParts<'_>>,
     ) -> Result<Vec<ResultSet>, Failure> {
-        let evaluated = self.evaluate(reads, before, request, Access::Query(parts), now_ms)?;
+        let evaluated = match self.evaluate(reads, before, request, Access::Query(parts.as_deref_mut()), now_ms) {
+            Err(upgrade) if upgrade.reason == Reason::SchemaUpgradeFailed => self
+                .evaluate(reads, before, Request { schema: None, ..request }, Access::Query(parts), now_ms)
+                .map_err(|failure| failure::blame_upgrade(upgrade, failure)),
+            outcome => outcome,
+        }?;
         if let Some(open) = evaluated.open.filter(|_| !evaluated.upgraded) {
             self.open.put(request.database, open);
         }
@@ -257,19 +289,13 @@ impl Databases {
         transaction: &mut Transaction<'_>,
         id: &DatabaseId,
         schema: &Schema,
+        staging: Staging,
     ) -> Result<bool, Failure> {
         let Some(before) = live_entry(transaction, id)? else { return Err(not_found(id)) };
         if before.schema_version >= schema.version() {
             return Ok(false);
         }
-        let request = Request { schema: Some(schema), ..Request::new(id, &[]) };
-        let evaluated = self.evaluate(transaction, Some(&before), request, Access::Execute, transaction.now_ms())?;
-        let (generation, stored) =
-            store(transaction, id, Some(&before), evaluated.entry, (&evaluated.written, evaluated.generation))?;
-        self.count(stored, evaluated.upgraded);
-        if let Some(open) = evaluated.open {
-            self.open.put(id, Open { generation, ..open });
-        }
+        self.write(transaction, Some(&before), Request { schema: Some(schema), staging, ..Request::new(id, &[]) })?;
         Ok(true)
     }
 
@@ -285,17 +311,15 @@ impl Databases {
             return Ok(());
         }
         let Some(mut entry) = live_entry(transaction, id)? else { return Ok(()) };
-        let metadata = |name: &str| failure.metadata.get(name).cloned().unwrap_or_default();
-        entry.schema_failure = Some(StoredSchemaFailure {
-            schema_version: metadata("schema_version").parse().unwrap_or(0),
-            step: metadata("step"),
-            message: failure.message.chars().take(FAILURE_MESSAGE_CHARACTERS).collect(),
-            failed_at_ms: transaction.now_ms(),
-        });
+        let record = failure::record(failure, entry.generation, transaction.now_ms());
+        if failure::recent(&entry, record.schema_version, transaction.now_ms()).is_some() {
+            return Ok(());
+        }
+        entry.schema_failure = Some(record);
         transaction.write(Table::Sql, entry_key(id).into(), entry.encode_to_vec().into())
     }
 
-    fn count(&mut self, stored: Stored, upgraded: bool) {
+    pub(crate) fn count(&mut self, stored: Stored, upgraded: bool) {
         self.counted.pages_written += stored.pages as u64;
         self.counted.upgrades += u64::from(upgraded);
     }
@@ -310,6 +334,12 @@ impl Databases {
     ) -> Result<Evaluated, Failure> {
         let mut entry = before.cloned().unwrap_or_else(|| new_entry(&self.limits));
         let schema = request.schema.filter(|schema| schema.version() > entry.schema_version);
+        if let Some(schema) = schema {
+            failure::recent(&entry, schema.version(), now_ms).map_or(Ok(()), Err)?;
+            if request.staging >= Staging::Upgrade && schema.needs_large_upgrade(&entry, now_ms) {
+                return Err(Staging::Upgrade.needed());
+            }
+        }
         let basis = || Basis::new(request.database, before, schema.map(Schema::version));
         let prepared = match &mut self.preparation {
             Preparation::Replaying(prepared) => prepared.0.pop_front().filter(|outcome| outcome.basis == basis()),
@@ -320,7 +350,7 @@ impl Databases {
             (self.spent, generation) = (outcome.spent, Some(outcome.generation));
             outcome.result
         } else {
-            self.run(reads, &entry, Request { schema, ..request }, access, now_ms).map(|(results, written, kept)| {
+            self.run(reads, &entry, request, access, now_ms).map(|(results, written, kept)| {
                 open = kept;
                 (results, written)
             })
@@ -333,14 +363,12 @@ impl Databases {
             self.counted.failed_upgrades += u64::from(failure.reason == Reason::SchemaUpgradeFailed);
         })?;
         if let Some(schema) = schema {
-            entry.schema_version = schema.version();
-            entry.migration = entry.migration.max(schema.last_migration());
-            entry.schema_failure = None;
+            schema.stamp(&mut entry);
         }
         Ok(Evaluated { results, entry, written, open, upgraded: schema.is_some(), generation })
     }
 
-    /// Runs a request in SQLite. It has a schema only if the database needs an upgrade.
+    /// Runs a request in SQLite.
     fn run(
         &mut self,
         reads: &dyn Reads,
@@ -349,7 +377,9 @@ impl Databases {
         access: Access<'_, '_>,
         now_ms: u64,
     ) -> Result<(Vec<ResultSet>, Written, Option<Open>), Failure> {
-        let (id, schema) = (request.database, request.schema);
+        let (id, schema) = (request.database, request.schema.filter(|schema| schema.version() > entry.schema_version));
+        let upgrades_for_query = schema.is_some() && matches!(access, Access::Query(_));
+        let limits = if upgrades_for_query { &self.limits.scaled_to(size_bytes(entry)) } else { &self.limits };
         let limit = Duration::from_millis(self.limits.cpu_ms).saturating_sub(request.spent.cpu);
         let slice = self.slice.or(self.upgrade_slice.filter(|_| schema.is_some() && entry.page_count > 0));
         let running = Running {
@@ -368,11 +398,11 @@ impl Databases {
             Some(_) => self.counted.found_open += 1,
             None => self.counted.opened += 1,
         }
-        let allowance = Allowance::begin(self.limits.memory_bytes);
+        let allowance = Allowance::begin(limits.memory_bytes);
         // A lot of code processes input from clients and imported files, which may be hostile. A panic there must only fail the request,
         // not stop the shard.
         let outcome = catch_unwind(AssertUnwindSafe(|| {
-            run(&running, || run_statements(kept, &running, request, access, schema, entry, &self.limits))
+            run(&running, || run_statements(kept, &running, request, access, schema, entry, limits))
         }));
         let (results, connection) = outcome.unwrap_or_else(|_| {
             tracing::error!(dbname = id.dbname, "a SQL request panicked");
@@ -426,13 +456,22 @@ fn run_statements(
         Access::Execute => (false, None),
         Access::Query(parts) => (true, parts),
     };
-    let session = Session::new(&connection, running, limits).of(&request);
+    let session = Session::new(&connection, running, limits).with_options(
+        request.types_as_written,
+        request.distinct_columns,
+        request.spent,
+    );
     let session = session.with_parts(parts.map(|parts| parts as &mut TakeParts<'_>));
+    if let Err(failure) =
+        session.enforce_foreign_keys(request.schema.is_some_and(|schema| schema.has_foreign_keys(entry)))
+    {
+        return (Err(failure), None);
+    }
     let results = session.run(request.statements, read_only, |session| {
         let Some(schema) = schema else { return Ok(()) };
         let statements_limit = running.budget.limit();
         running.budget.restart(Duration::from_millis(limits.upgrade_cpu_ms).saturating_sub(request.spent.upgrade));
-        let upgraded = session.upgrade(schema, entry.migration);
+        let upgraded = schema.upgrade(session, entry);
         running.spent.set(Spent { upgrade: running.budget.used(), ..running.spent.get() });
         running.budget.restart(statements_limit);
         upgraded
@@ -440,17 +479,12 @@ fn run_statements(
     let (rows, bytes) = session.reply();
     running.spent.set(Spent { cpu: running.budget.used(), rows, bytes, ..running.spent.get() });
     running.authorizer.enter(Mode::Internal);
-    let forgotten = forget_request(&connection, session.foreign_keys_switched());
+    connection::set_last_insert_rowid(&connection, 0);
     // If a statement fails after SQLite has committed the upgrade, the connection contains pages that were never stored.
     let spoiled = match &results {
         Ok(_) => false,
         Err(failure) => schema.is_some() || errors::spoils_connection(failure),
     };
-    let clean = forgotten.is_ok() && connection.is_autocommit() && !running.authorizer.noticed().temporary;
+    let clean = connection.is_autocommit() && !running.authorizer.noticed().temporary;
     (results, (clean && !spoiled).then_some(connection))
-}
-
-/// Returns the entry for a database that does not exist yet.
-pub(crate) fn new_entry(limits: &SqlLimits) -> StoredDatabase {
-    StoredDatabase { page_bytes: limits.page_bytes as u32, ..StoredDatabase::default() }
 }

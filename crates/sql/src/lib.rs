@@ -14,6 +14,8 @@
 //! ─► pages that differ, and the entry ─► Transaction                      storage/stored.rs
 //! ```
 //!
+//! A transaction that spans requests, and a change that is too large for one log entry, run on a [`PrivateCopy`] instead.
+//!
 //! Invariants:
 //! - A request's statements run as one SQLite transaction. The request's effects are the pages that differ from the stored ones, and the
 //!   database's entry, which records its size and versions. A failed request writes nothing.
@@ -37,6 +39,7 @@
 
 mod cache;
 mod comparison;
+mod copy;
 mod databases;
 mod functions;
 pub mod json_rpc;
@@ -51,25 +54,30 @@ mod sqlite;
 mod statement;
 mod statistics;
 mod storage;
+mod summary;
+pub mod text;
 mod transfer;
 
 pub use cirrus_engine::tables::DatabaseId;
 pub use cirrus_engine::tables::database_keys::{
-    database_of_entry, database_of_page, page_key, page_prefix, prefixes_of, slot_of_key,
+    database_of_entry, database_of_page, entry_key, page_key, page_prefix, prefixes_of, slot_of_key,
 };
+pub use copy::{Described, PendingChange, PrivateCopy, TemporaryTables};
 pub use databases::{Databases, Executed};
 pub use limits::spent::Spent;
 pub use listing::{DatabaseInfo, Description, ListFilter, ListPage, SchemaObject, UpgradeFailure, list};
 pub use prepared::Prepared;
 pub use removal::Removal;
-pub use request::Request;
-pub use schema::{Migration, Schema};
+pub use request::{Request, Staging};
+pub use schema::failure::blame_upgrade;
+pub use schema::{LARGE_FROM_BYTES, Schema, in_stored_order, next_version};
 pub use sphivedb_config::SphivedbConfig;
 pub use sqlite::setup::initialize;
 pub use statement::{Cell, Column, Parameters, Part, ResultSet, Statement, TakeParts};
 pub use statistics::Statistics;
 pub use storage::changes::{Change, changed_databases};
 pub use storage::page::fuzz_page;
-pub use storage::page_sets::{has_contents_of, is_live, sweep_page_sets};
+pub use storage::page_sets::{discard_page_set, has_contents_of, is_live, sweep_page_sets};
 pub use storage::stored::{Stored, decode_entry};
+pub use summary::Summary;
 pub use transfer::{GENERATION, IDLE_MS, Import, ImportPart, export, page_bytes};

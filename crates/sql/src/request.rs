@@ -10,6 +10,7 @@ use crate::DatabaseId;
 use crate::limits::spent::Spent;
 use crate::schema::Schema;
 use crate::statement::{Parameters, Statement};
+use crate::text::StatementKind;
 
 /// A request: statements for one database.
 #[derive(Clone, Copy, Debug)]
@@ -32,6 +33,36 @@ pub struct Request<'a> {
     pub distinct_columns: bool,
     /// If another thread sets this, the request ends.
     pub killed: &'a AtomicBool,
+    /// What the caller can run on a [`PrivateCopy`](crate::PrivateCopy) instead.
+    pub staging: Staging,
+}
+
+/// Work that is too large for a shard's executor, or for one log entry. A request that has such work fails, and says so.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Staging {
+    /// Nothing: the ordinary limits apply.
+    #[default]
+    Nothing,
+    /// The upgrade of the database.
+    Upgrade,
+    /// Also the request's own statements.
+    Request,
+}
+
+impl Staging {
+    const METADATA: &str = "staging";
+
+    /// Returns the work that a failed request needs.
+    pub fn needed_after(failure: &Failure) -> Staging {
+        let is_named =
+            |one: &Staging| failure.metadata.get(Self::METADATA).is_some_and(|name| *name == format!("{one:?}"));
+        let needed = [Staging::Upgrade, Staging::Request].into_iter().find(is_named);
+        needed.filter(|_| failure.reason == Reason::DatabaseBusy).unwrap_or_default()
+    }
+
+    pub(crate) fn needed(self) -> Failure {
+        Failure::new(Reason::DatabaseBusy, "a large change must be staged").with(Self::METADATA, format!("{self:?}"))
+    }
 }
 
 impl<'a> Request<'a> {
@@ -47,7 +78,12 @@ impl<'a> Request<'a> {
             spent: Spent::default(),
             distinct_columns: false,
             killed: &NOBODY,
+            staging: Staging::Nothing,
         }
+    }
+
+    pub(crate) fn is_vacuum(&self) -> bool {
+        matches!(self.statements, [only] if StatementKind::of(&only.sql) == StatementKind::Vacuum)
     }
 
     /// Checks the request against the limits on its size.

@@ -57,7 +57,7 @@ impl ToSql for Cell {
 pub enum Parameters {
     /// For `?` and `?1`: one cell for each parameter, in order.
     Positional(Vec<Cell>),
-    /// For `:name`, `@name` and `$name`: each name with its cell. The name includes its leading `:`, `@` or `$`.
+    /// For `:name`, `@name` and `$name`: each name with its cell. The name may lack its leading `:`, `@` or `$`.
     Named(Vec<(String, Cell)>),
 }
 

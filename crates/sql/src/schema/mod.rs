@@ -1,198 +1,113 @@
-//! The schema that all databases with the same dbname share. After the schema has changed, each database is upgraded when it is next used.
+//! The schema that all databases with the same dbname share
+//! ([decision 80](../../../../docs/decisions/0080-each-schema-version-is-a-step.md)).
 //!
-//! A schema consists of a version, the DDL for new databases, and numbered migrations. A database's entry records its version. If the
-//! database has an older version, the next request upgrades it first. The upgrade takes effect together with the request's own changes. Its
-//! steps are:
+//! A schema consists of DDL, numbered migrations, or both. When a version is stored, `planning` derives the step that leads to it, and
+//! checks that the result equals a new database. `upgrade` runs the steps.
 //!
 //! ```text
-//! a new database:       the DDL, then the migrations that are declared for new databases too
-//! an outdated database: missing tables ─► missing columns ─► migrations not yet run ─► missing indexes, views, triggers
+//! a new database:       the DDL, and the migrations for new databases; or without DDL, all migrations
+//! an outdated database: for each later version: its migrations ─► what its DDL adds or changes beyond them
 //! ```
-//!
-//! Only migrations change or drop existing columns and tables. Indexes are created last, so that a migration can first remove duplicates
-//! that a new unique index would refuse. Triggers are also created last, so that migrations do not fire them.
 
-mod ddl;
+pub(crate) mod alteration;
+pub(crate) mod failure;
+mod journal;
+mod migration;
+mod planning;
 mod upgrade;
 
-use std::sync::atomic::AtomicBool;
-use std::time::Duration;
+use std::sync::Arc;
 
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::StoredDatabase;
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest, SqlSchema, SqlUpgradePlan};
 
-use crate::limits::budget::Budget;
-use crate::sqlite::authorizer::Mode;
-use crate::sqlite::connection::open_empty;
-use crate::sqlite::errors;
-use crate::sqlite::running::{Running, run};
+pub use self::planning::{in_stored_order, next_version};
+use self::upgrade::Upgrade;
 use crate::sqlite::session::Session;
-use ddl::{ColumnDefinition, column_definitions};
-pub(crate) use ddl::{first_word, quoted, type_as_written};
+use crate::storage::stored::size_bytes;
 
-/// A numbered step of an upgrade that DDL cannot express.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Migration {
-    /// The migration's number, counted from 1. A database runs all migrations with higher numbers than its last one, in order.
-    pub number: u64,
-    /// The migration's text, which may contain several statements.
-    pub sql: String,
-    /// Whether the migration also runs on new databases, after the DDL, for example to insert initial rows. Other migrations are skipped
-    /// there, since the DDL already includes their results.
-    pub on_new: bool,
-}
+/// The upgrade of a database of this size runs on a private copy, since it may take long and change every page.
+pub const LARGE_FROM_BYTES: usize = 1 << 20;
 
-/// A version of a dbname's schema.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A version of a dbname's schema. The default is version 0, which demands nothing.
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Schema {
-    version: u64,
-    tables: Vec<Table>,
-    /// The indexes, views and triggers, in the order in which the DDL creates them.
-    others: Vec<Object>,
-    migrations: Vec<Migration>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Table {
-    name: String,
-    sql: String,
-    /// The columns. Empty for a virtual table, whose columns are never changed.
-    columns: Vec<ColumnDefinition>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Object {
-    /// The kind of the object: "index", "view" or "trigger".
-    kind: String,
-    name: String,
-    sql: String,
+    stored: SqlSchema,
+    /// A later version, to which only its rollout upgrades databases.
+    rolling_out: Option<Arc<Schema>>,
 }
 
 impl Schema {
-    /// Checks a schema by creating an empty database from it. The DDL may only create tables, indexes, views and triggers. Migrations that
-    /// are meant for new databases run after the DDL. Versions are counted from 1.
-    ///
-    /// Fails with `INVALID_FIELD`, or with `SCHEMA_INVALID`, whose metadata field `step` is "ddl" or "migration N".
-    pub fn declare(version: u64, ddl: &str, migrations: Vec<Migration>, limits: &SqlLimits) -> Result<Schema, Failure> {
-        crate::initialize()?;
-        if version == 0 {
-            return Err(Failure::invalid_field("version", "must be at least 1"));
-        }
-        if ddl.len() > limits.sql_bytes {
-            return Err(Failure::too_large(Reason::SqlTooLarge, "ddl", ddl.len(), limits.sql_bytes));
-        }
-        let mut last = 0;
-        for migration in &migrations {
-            let (number, actual, limit) = (migration.number, migration.sql.len(), limits.sql_bytes);
-            if number <= last {
-                return Err(Failure::invalid_field("migrations", format!("number {number} does not follow {last}")));
-            }
-            if actual > limit {
-                let field = format!("migration {number}");
-                return Err(Failure::too_large(Reason::SqlTooLarge, &field, actual, limit));
-            }
-            last = number;
-        }
-        on_empty_database(limits, |session| {
-            let (tables, others) = session
-                .transaction(|| {
-                    session.batch(ddl, Mode::Ddl)?;
-                    Ok((tables(session)?, others(session)?))
-                })
-                .map_err(|failure| invalid("ddl", failure))?;
-            let schema = Schema { version, tables, others, migrations };
-            for migration in schema.migrations.iter().filter(|migration| migration.on_new) {
-                session
-                    .transaction(|| session.batch(&migration.sql, Mode::Migration))
-                    .map_err(|failure| invalid(&migration.step(), failure))?;
-            }
-            Ok(schema)
-        })
+    /// Checks and returns a dbname's first schema. Fails like [`next_version`].
+    pub fn declare(
+        version: u64,
+        ddl: &str,
+        migrations: Vec<SqlMigration>,
+        limits: &SqlLimits,
+    ) -> Result<Schema, Failure> {
+        let request = SqlPutSchemaRequest { ddl: ddl.to_owned(), migrations, ..Default::default() };
+        Schema::load(next_version(None, &request, version, limits)?, limits)
     }
 
-    /// Tests the upgrade from an earlier version on a small database. Each table contains a row in which every value is 1, unless a
-    /// constraint refuses that row. A column that SQLite cannot add therefore causes an error now, not later in every database.
-    ///
-    /// Fails with `SCHEMA_INVALID`.
-    pub fn check_upgrade_from(&self, earlier: &Schema, limits: &SqlLimits) -> Result<(), Failure> {
-        on_empty_database(limits, |session| {
-            session.transaction(|| earlier.create(session))?;
-            for table in &earlier.tables {
-                let ones = vec!["1"; table.columns.len().max(1)].join(", ");
-                // Continue if this fails, since a constraint may refuse this row.
-                let _ = session.transaction(|| {
-                    session.batch(&format!("INSERT INTO {} VALUES ({ones})", quoted(&table.name)), Mode::Internal)
-                });
-            }
-            let from = earlier.last_migration();
-            session.transaction(|| self.bring(session, from)).map_err(|failure| {
-                let step = failure.metadata.get("step").cloned().unwrap_or_default();
-                invalid(&step, failure)
-            })
-        })
+    /// Takes a stored version. Only one without a plan needs SQLite, and can fail with `SCHEMA_INVALID`.
+    pub fn load(stored: SqlSchema, limits: &SqlLimits) -> Result<Schema, Failure> {
+        Ok(Schema { stored: planning::with_plan(stored, limits)?, rolling_out: None })
+    }
+
+    /// Adds the version that is being rolled out.
+    #[must_use]
+    pub fn with_rollout(self, next: Arc<Schema>) -> Schema {
+        Schema { rolling_out: Some(next), ..self }
+    }
+
+    /// Returns the version that is being rolled out, or else this one.
+    pub fn newest(self: Arc<Self>) -> Arc<Schema> {
+        self.rolling_out.clone().unwrap_or(self)
     }
 
     /// Returns the schema's version.
     pub fn version(&self) -> u64 {
-        self.version
+        self.stored.version
     }
 
-    /// Returns the number of the last migration; 0 if there is none.
-    pub fn last_migration(&self) -> u64 {
-        self.migrations.last().map_or(0, |migration| migration.number)
-    }
-
-    /// Returns the names of the tables, in the order in which the DDL creates them.
+    /// Returns the names of the DDL's tables.
     pub fn tables(&self) -> impl Iterator<Item = &str> {
-        self.tables.iter().map(|table| &table.name[..])
+        let objects = self.stored.plan.iter().flat_map(|plan: &SqlUpgradePlan| &plan.objects);
+        objects.filter(|object| object.kind == "table").map(|table| &table.name[..])
     }
-}
 
-impl Migration {
-    fn step(&self) -> String {
-        format!("migration {}", self.number)
+    /// Whether a database is large, and has an upgrade before it that is worth a try.
+    pub fn needs_large_upgrade(&self, entry: &StoredDatabase, now_ms: u64) -> bool {
+        size_bytes(entry) >= LARGE_FROM_BYTES && self.is_due(entry, now_ms)
     }
-}
 
-fn invalid(step: &str, failure: Failure) -> Failure {
-    Failure { reason: Reason::SchemaInvalid, message: format!("{step}: {}", failure.message), ..failure }
-        .with("step", step)
-}
+    /// Whether a reader must have the upgrade stored first, instead of running it for itself. A migration may give other rows each time.
+    pub fn needs_stored_upgrade(&self, entry: &StoredDatabase, now_ms: u64) -> bool {
+        let migrates = entry.page_count > 0 && entry.migration < upgrade::last_migration(&self.stored);
+        migrates && self.is_due(entry, now_ms) || self.needs_large_upgrade(entry, now_ms)
+    }
 
-fn on_empty_database<R>(
-    limits: &SqlLimits,
-    work: impl FnOnce(&Session<'_>) -> Result<R, Failure>,
-) -> Result<R, Failure> {
-    let killed = AtomicBool::new(false);
-    let running =
-        Running::without_shard(Vec::new(), Budget::new(Duration::from_millis(limits.upgrade_cpu_ms), &killed));
-    run(&running, || {
-        let connection = open_empty(limits).map_err(|error| errors::failure(&error, &running, limits))?;
-        work(&Session::new(&connection, &running, limits))
-    })
-}
+    fn is_due(&self, entry: &StoredDatabase, now_ms: u64) -> bool {
+        entry.schema_version < self.version() && failure::recent(entry, self.version(), now_ms).is_none()
+    }
 
-fn tables(session: &Session<'_>) -> Result<Vec<Table>, Failure> {
-    let sql = "SELECT name, sql, (SELECT count(*) FROM pragma_table_xinfo(s.name)) FROM sqlite_schema s \
-               WHERE type = 'table' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' \
-                 AND name NOT IN (SELECT name FROM pragma_table_list WHERE type = 'shadow') \
-               ORDER BY rowid";
-    let found = session.rows(sql, [], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)))?;
-    let table = |(name, sql, column_count): (String, String, u32)| {
-        if sql.get(..14).is_some_and(|begin| begin.eq_ignore_ascii_case("CREATE VIRTUAL")) {
-            return Ok(Table { name, sql, columns: Vec::new() });
-        }
-        let columns = column_definitions(&sql).unwrap_or_default();
-        if columns.len() != column_count as usize {
-            let problem = format!("the columns of table {name} cannot be told apart in its text");
-            return Err(Failure::new(Reason::SchemaInvalid, problem));
-        }
-        Ok(Table { name, sql, columns })
-    };
-    found.into_iter().map(table).collect()
-}
+    /// Whether foreign keys are on for a database.
+    pub(crate) fn has_foreign_keys(&self, entry: &StoredDatabase) -> bool {
+        let next = self.rolling_out.as_deref().filter(|_| entry.schema_version > self.version());
+        next.unwrap_or(self).stored.foreign_keys
+    }
 
-fn others(session: &Session<'_>) -> Result<Vec<Object>, Failure> {
-    let sql = "SELECT type, name, sql FROM sqlite_schema WHERE type <> 'table' AND sql IS NOT NULL ORDER BY rowid";
-    session.rows(sql, [], |row| Ok(Object { kind: row.get(0)?, name: row.get(1)?, sql: row.get(2)? }))
+    /// Upgrades the session's database. If this fails with `SCHEMA_UPGRADE_FAILED`, the written pages must be dropped.
+    pub(crate) fn upgrade(&self, session: &Session<'_>, entry: &StoredDatabase) -> Result<(), Failure> {
+        Upgrade::new(session, &self.stored).run(entry.schema_version, entry.migration)
+    }
+
+    /// Notes in an entry that its database has this version.
+    pub(crate) fn stamp(&self, entry: &mut StoredDatabase) {
+        entry.schema_version = self.version();
+        entry.migration = entry.migration.max(upgrade::last_migration(&self.stored));
+        entry.schema_failure = None;
+    }
 }

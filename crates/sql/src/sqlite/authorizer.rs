@@ -33,6 +33,41 @@ const PRAGMAS_WITHOUT_ARGUMENT: &[&str] =
 /// Pragmas that change the database or the transaction.
 const WRITING_PRAGMAS: &[&str] = &["application_id", "defer_foreign_keys", "optimize", "user_version"];
 
+/// Pragmas that a connection remembers. Each has a number as its value, which is 0 by default.
+pub(crate) const CONNECTION_PRAGMAS: &[&str] = &[
+    "busy_timeout",
+    "defer_foreign_keys",
+    "foreign_keys",
+    "legacy_alter_table",
+    "query_only",
+    "read_uncommitted",
+    "recursive_triggers",
+    "reverse_unordered_selects",
+];
+
+/// Pragmas with which drivers tune a file. A connection can read them, and setting them does nothing.
+const TUNING_PRAGMAS: &[&str] = &[
+    "analysis_limit",
+    "auto_vacuum",
+    "cache_size",
+    "cache_spill",
+    "checkpoint_fullfsync",
+    "encoding",
+    "fullfsync",
+    "journal_mode",
+    "journal_size_limit",
+    "locking_mode",
+    "mmap_size",
+    "page_size",
+    "secure_delete",
+    "synchronous",
+    "temp_store",
+    "threads",
+    "trusted_schema",
+    "wal_autocheckpoint",
+    "wal_checkpoint",
+];
+
 /// Virtual tables that store their contents in the database, or that have no contents of their own.
 const MODULES: &[&str] =
     &["dbstat", "fts3", "fts3tokenize", "fts4", "fts4aux", "fts5", "fts5vocab", "rtree", "rtree_i32"];
@@ -47,8 +82,8 @@ pub(crate) enum Mode {
     Internal,
     /// A client.
     Client { read_only: bool },
-    /// A schema's migration.
-    Migration,
+    /// A client's connection, or a migration. Both control their transactions themselves.
+    Connection,
     /// A schema's DDL.
     Ddl,
 }
@@ -71,6 +106,8 @@ pub(crate) struct Noticed {
     pub(crate) pragma: bool,
     /// Whether the last statement switches foreign keys on or off.
     pub(crate) switches_foreign_keys: bool,
+    /// The name of the last statement's pragma, if it only tunes a file.
+    pub(crate) tuning: Option<&'static str>,
     /// Whether the last statement creates a virtual table.
     pub(crate) virtual_table: bool,
     /// Whether a temporary object was created, which the connection would keep.
@@ -105,6 +142,7 @@ impl Authorizer {
         self.refused.take();
         self.noticed.set(Noticed {
             pragma: false,
+            tuning: None,
             switches_foreign_keys: false,
             virtual_table: false,
             ..self.noticed.get()
@@ -132,7 +170,10 @@ impl Authorizer {
         let refused = match self.mode.get() {
             Mode::Internal => None,
             Mode::Client { read_only } => self.check(&context.action, read_only),
-            Mode::Migration => self.check(&context.action, false),
+            Mode::Connection => match self.decide_for_connection(&context.action) {
+                Some(decision) => return decision,
+                None => self.check(&context.action, false),
+            },
             Mode::Ddl => check_ddl(&context.action).or_else(|| self.check(&context.action, false)),
         };
         match refused {
@@ -142,6 +183,18 @@ impl Authorizer {
                 Authorization::Deny
             }
         }
+    }
+
+    /// Decides about what only a connection may do.
+    fn decide_for_connection(&self, action: &AuthAction<'_>) -> Option<Authorization> {
+        let AuthAction::Pragma { pragma_name, pragma_value } = *action else {
+            return matches!(action, AuthAction::Transaction { .. }).then_some(Authorization::Allow);
+        };
+        let among = |names: &[&'static str]| names.iter().copied().find(|name| name.eq_ignore_ascii_case(pragma_name));
+        let tuning = among(TUNING_PRAGMAS);
+        tuning.or_else(|| among(CONNECTION_PRAGMAS))?;
+        self.noticed.set(Noticed { pragma: true, tuning, ..self.noticed.get() });
+        Some(if tuning.is_some() && pragma_value.is_some() { Authorization::Ignore } else { Authorization::Allow })
     }
 
     fn check(&self, action: &AuthAction<'_>, read_only: bool) -> Option<String> {
@@ -160,7 +213,7 @@ impl Authorizer {
                     _ => "COMMIT",
                 };
                 Some(format!(
-                    "{statement} is refused: all statements of a request are one transaction; use SAVEPOINT within it"
+                    "{statement} is refused: all statements of this request are one transaction; use SAVEPOINT, or a connection"
                 ))
             }
             AuthAction::Pragma { pragma_name, pragma_value } => {

@@ -66,7 +66,8 @@ fn configure(
     let pages_max = (limits.database_bytes / page_bytes).max(1);
     // With its journal in memory, SQLite can undo a single statement. A whole request is undone by dropping its pages. Only one connection
     // uses the file at a time, so SQLite need not check whether another one has changed it, nor count changes in its first page. Foreign
-    // keys are off, as in most builds of SQLite. In this build, they would be on by default.
+    // keys are off, as in most builds of SQLite. In this build, they would be on by default. A freed page is filled with
+    // zeros, which take no space.
     connection.execute_batch(&format!(
         "PRAGMA page_size = {page_bytes};
          PRAGMA locking_mode = EXCLUSIVE;
@@ -74,7 +75,7 @@ fn configure(
          PRAGMA synchronous = OFF;
          PRAGMA temp_store = MEMORY;
          PRAGMA cache_size = -{CACHE_KIB};
-         PRAGMA secure_delete = FAST;
+         PRAGMA secure_delete = ON;
          PRAGMA cell_size_check = ON;
          PRAGMA max_page_count = {pages_max};"
     ))?;
@@ -107,15 +108,11 @@ fn decide(context: AuthContext<'_>) -> Authorization {
     ask(|running| running.authorizer.decide(&context)).unwrap_or(Authorization::Deny)
 }
 
-/// Resets the state that a connection keeps after a request's transaction.
+/// Sets what `last_insert_rowid()` returns.
 #[allow(unsafe_code)]
-pub(crate) fn forget_request(connection: &Connection, foreign_keys_switched: bool) -> Result<()> {
+pub(crate) fn set_last_insert_rowid(connection: &Connection, rowid: i64) {
     // SAFETY: the handle belongs to an open connection, which nobody else uses.
-    unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), 0) };
-    if foreign_keys_switched {
-        connection.execute_batch("PRAGMA foreign_keys = OFF")?;
-    }
-    Ok(())
+    unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), rowid) };
 }
 
 const _: () = assert!(size_of::<c_int>() == size_of::<i32>(), "limits are C's integers");

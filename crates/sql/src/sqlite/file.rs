@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::StoredDatabase;
 
+use crate::DatabaseId;
 use crate::sqlite::running::Reads;
 use crate::storage::keys::page_key;
 use crate::storage::page;
@@ -44,6 +46,15 @@ pub(crate) struct Written {
     pub(crate) stored: BTreeMap<u32, Bytes>,
 }
 
+impl Written {
+    /// Whether the pages surely fit into a write set of this size, together with the entry and the removal of pages after the new end.
+    pub(crate) fn fits(&self, id: &DatabaseId, before: &StoredDatabase, write_set_bytes: usize) -> bool {
+        let key_bytes = 24 + 2 * (id.user.len() + id.dbname.len());
+        let count = self.pages.len() + before.page_count.saturating_sub(self.page_count) as usize + 4;
+        count * (before.page_bytes as usize + key_bytes) <= write_set_bytes
+    }
+}
+
 /// Maximum number of stored pages that a request keeps in memory.
 const STORED_KEPT: usize = 16;
 
@@ -60,6 +71,14 @@ impl File {
     pub(crate) fn bytes(&self) -> usize {
         match self {
             File::Pages(pages) => pages.page_count as usize * pages.page_bytes,
+            File::Image(image) => image.len(),
+        }
+    }
+
+    /// Returns the memory that the written pages take, in bytes.
+    pub(crate) fn written_bytes(&self) -> usize {
+        match self {
+            File::Pages(pages) => pages.written.len() * pages.page_bytes,
             File::Image(image) => image.len(),
         }
     }

@@ -5,6 +5,7 @@ pub(crate) mod authorizer;
 pub(crate) mod connection;
 pub(crate) mod errors;
 pub(crate) mod file;
+pub(crate) mod introspection;
 pub(crate) mod running;
 pub(crate) mod session;
 pub(crate) mod setup;

@@ -7,15 +7,17 @@ use std::time::Instant;
 
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason, counted};
+use rusqlite::config::DbConfig;
 use rusqlite::fallible_iterator::FallibleIterator;
+use rusqlite::limits::Limit;
 use rusqlite::{Batch, Connection, Error, Params, Row};
 
-use crate::request::Request;
-use crate::schema::{first_word, type_as_written};
+use crate::limits::spent::Spent;
 use crate::sqlite::authorizer::Mode;
 use crate::sqlite::errors;
 use crate::sqlite::running::Running;
 use crate::statement::{Cell, Column, Parameters, Part, ResultSet, Statement, TakeParts};
+use crate::text::ddl::{first_word, type_as_written};
 
 /// The declared types that SQLite stores as a code, not as text, and therefore returns in capitals.
 const STANDARD_TYPES: &[&str] = &["ANY", "BLOB", "INT", "INTEGER", "REAL", "TEXT"];
@@ -33,7 +35,6 @@ pub(crate) struct Session<'s> {
     reply: StdCell<(usize, usize)>,
     /// The part of these bytes that describes columns.
     column_bytes: StdCell<usize>,
-    foreign_keys_switched: StdCell<bool>,
     /// Number of rows that the last INSERT, UPDATE or DELETE in the current script affected, like `sqlite3_changes` on a new connection.
     changes: StdCell<u64>,
     /// Whether to return declared types as they are spelled in CREATE TABLE.
@@ -46,15 +47,13 @@ pub(crate) struct Session<'s> {
 
 impl<'s> Session<'s> {
     pub(crate) fn new(connection: &'s Connection, running: &'s Running<'s>, limits: &'s SqlLimits) -> Self {
-        let (reply, foreign_keys_switched) = (StdCell::default(), StdCell::default());
         Session {
             connection,
             running,
             limits,
             reply_before: (0, 0),
-            reply,
+            reply: StdCell::default(),
             column_bytes: StdCell::default(),
-            foreign_keys_switched,
             changes: StdCell::default(),
             types_as_written: false,
             distinct_columns: false,
@@ -63,8 +62,7 @@ impl<'s> Session<'s> {
     }
 
     /// Applies the options of a client's request.
-    pub(crate) fn of(self, request: &Request<'_>) -> Self {
-        let Request { types_as_written, distinct_columns, spent, .. } = *request;
+    pub(crate) fn with_options(self, types_as_written: bool, distinct_columns: bool, spent: Spent) -> Self {
         Session { types_as_written, distinct_columns, reply_before: (spent.rows, spent.bytes), ..self }
     }
 
@@ -77,8 +75,34 @@ impl<'s> Session<'s> {
         Session { parts: parts.map(RefCell::new), ..self }
     }
 
-    pub(crate) fn foreign_keys_switched(&self) -> bool {
-        self.foreign_keys_switched.get()
+    pub(crate) fn connection(&self) -> &Connection {
+        self.connection
+    }
+
+    /// Switches foreign keys on or off, even within a transaction. Returns whether they were on.
+    pub(crate) fn enforce_foreign_keys(&self, enforced: bool) -> Result<bool, Failure> {
+        let setting = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
+        let switch = |before| self.connection.set_db_config(setting, enforced).map(|_| before);
+        self.connection.db_config(setting).and_then(switch).map_err(|error| self.failure(&error))
+    }
+
+    /// Runs a statement of a client's connection, without a transaction around it.
+    pub(crate) fn run_alone(&self, statement: &Statement, read_only: bool) -> Result<ResultSet, Failure> {
+        self.running.authorizer.enter(Mode::Connection);
+        let result = self.one(statement, read_only)?;
+        // Virtual tables run pragmas, too.
+        match self.running.authorizer.noticed().tuning.filter(|_| begins_with_pragma(&statement.sql)) {
+            Some(name) if result.columns.is_empty() => self.one(&Statement::new(format!("PRAGMA {name}")), false),
+            _ => Ok(result),
+        }
+    }
+
+    /// Rebuilds the database, in a second one that is attached in memory.
+    pub(crate) fn vacuum(&self) -> Result<(), Failure> {
+        let attach = |count| self.connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, count);
+        attach(1).map_err(|error| self.failure(&error))?;
+        let outcome = self.internal("VACUUM");
+        attach(0).map_err(|error| self.failure(&error)).and(outcome)
     }
 
     /// Runs a client's statements as one transaction, after `prepare`. Leading `PRAGMA foreign_keys` statements run before the transaction,
@@ -169,7 +193,6 @@ impl<'s> Session<'s> {
         let compiled = self.connection.prepare(&statement.sql);
         let switched = self.running.authorizer.noticed().switches_foreign_keys;
         if switched {
-            self.foreign_keys_switched.set(true);
             compiled.map_err(|error| match error {
                 Error::MultipleStatement => {
                     Failure::new(Reason::SqlInvalid, "PRAGMA foreign_keys stands alone in its text")
@@ -249,7 +272,8 @@ impl<'s> Session<'s> {
             Parameters::Named(cells) => {
                 let mut bound = vec![false; expected];
                 for (name, cell) in cells {
-                    let index = statement.parameter_index(name).map_err(|error| self.failure(&error))?;
+                    let find = |name: &str| statement.parameter_index(name).ok().flatten();
+                    let index = find(name).or_else(|| ":@$".chars().find_map(|sign| find(&format!("{sign}{name}"))));
                     let index = index.ok_or_else(|| wrong(format!("the statement has no parameter {name:?}")))?;
                     statement.raw_bind_parameter(index, cell).map_err(|error| self.failure(&error))?;
                     bound[index - 1] = true;
@@ -265,7 +289,9 @@ impl<'s> Session<'s> {
 
     /// Runs one compiled statement completely.
     fn step(&self, statement: &mut rusqlite::Statement<'_>, read_only: bool) -> Result<ResultSet, Failure> {
-        if read_only && !statement.readonly() {
+        // SQLite counts these two as writes, even if they only ask.
+        let only_asks = || matches!(self.running.authorizer.noticed().tuning, Some("journal_mode" | "wal_checkpoint"));
+        if read_only && !statement.readonly() && !only_asks() {
             return Err(Failure::new(Reason::SqlReadOnly, "a query only reads, and the statement writes"));
         }
         if self.running.authorizer.noticed().virtual_table {
@@ -324,7 +350,7 @@ impl<'s> Session<'s> {
         Ok(())
     }
 
-    fn columns(&self, statement: &rusqlite::Statement<'_>) -> Result<Vec<Column>, Failure> {
+    pub(crate) fn columns(&self, statement: &rusqlite::Statement<'_>) -> Result<Vec<Column>, Failure> {
         if self.distinct_columns {
             check_distinct(statement)?;
         }

@@ -6,12 +6,13 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_engine::Transaction;
-use cirrus_proto::internal::v1::{DatabaseStage, StoredDatabase, StoredPageSet, SweepOutcome, Table};
+use cirrus_proto::internal::v1::{DatabaseStage, SqlChange, StoredDatabase, StoredPageSet, SweepOutcome, Table};
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
+use crate::sqlite::file::Written;
 use crate::storage::keys::{UNUSED_SETS, entry_key, page_key, page_prefix, past, set_of_record, set_record_key};
-use crate::storage::stored::entry;
+use crate::storage::stored::{Stored, entry, store};
 use crate::{DatabaseId, Databases};
 
 /// A set that has got no pages for this long is abandoned.
@@ -61,6 +62,42 @@ impl Databases {
         transaction.write(Table::Sql, set_record_key(id, set), record.encode_to_vec().into())
     }
 
+    /// Stores what has run on a private copy. Fails with `TRANSACTION_ABORTED` if the database has changed since the copy was made.
+    pub fn commit(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        id: &DatabaseId,
+        change: &SqlChange,
+    ) -> Result<(), Failure> {
+        let (present, mut after) = (entry(transaction, id)?, change.after.clone().unwrap_or_default());
+        let is_unchanged = match (&present, &change.before) {
+            (Some(present), Some(before)) => has_contents_of(present, before) && present.page_set == before.page_set,
+            (present, before) => present.is_none() && before.is_none(),
+        };
+        if !is_unchanged {
+            let problem =
+                "the database was restored, erased or changed during the transaction; nothing of it is written";
+            return Err(Failure::new(Reason::TransactionAborted, problem));
+        }
+        let (set, version) = present.as_ref().map_or((0, 0), |present| (present.page_set, present.schema_version));
+        let is_upgrade = after.schema_version > version;
+        let stored = if after.page_set == set {
+            let pages = change.pages.iter().map(|(number, page)| (*number, page[..].into())).collect();
+            let written = Written { page_count: after.page_count, pages, stored: Default::default() };
+            store(transaction, id, present.as_ref(), after, (&written, None))?.1
+        } else {
+            if present.is_none() {
+                after.created_at_ms = transaction.now_ms();
+                after.set_stage(DatabaseStage::Live);
+                transaction.note_new_database(id.slot());
+            }
+            self.switch(transaction, (id, after.page_set), Some(&after))?;
+            Stored { pages: after.page_count as usize, ..Stored::default() }
+        };
+        self.count(stored, is_upgrade);
+        Ok(())
+    }
+
     /// Switches a database to the staged set, with this entry. Without an entry, removes the database. Leaves a database that has the
     /// entry's generation, and so its pages. Fails with `CONDITION_FAILED` if the pages are needed and not staged.
     pub fn switch(
@@ -88,6 +125,11 @@ impl Databases {
         self.close(id);
         present.map_or(Ok(()), |present| retire(transaction, id, present.page_set))
     }
+}
+
+/// Has a set deleted, if it is still being staged.
+pub fn discard_page_set(transaction: &mut Transaction<'_>, id: &DatabaseId, set: u64) -> Result<(), Failure> {
+    staged_pages(transaction, id, set)?.map_or(Ok(()), |_| retire(transaction, id, set))
 }
 
 /// Whether two entries describe the same pages, and the same state of the schema.

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use cirrus_engine::Transaction;
 use cirrus_proto::internal::v1::{DatabaseStage, StoredDatabase, Table};
+use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
@@ -43,6 +44,16 @@ pub(crate) fn live_entry(reads: &dyn Reads, id: &DatabaseId) -> Result<Option<St
         DatabaseStage::Removing => "removed",
     };
     Err(Failure::new(Reason::DatabaseBusy, format!("the database is being {doing}")))
+}
+
+/// Returns the entry for a database that does not exist yet.
+pub(crate) fn new_entry(limits: &SqlLimits) -> StoredDatabase {
+    StoredDatabase { page_bytes: limits.page_bytes as u32, ..StoredDatabase::default() }
+}
+
+/// Returns the size of a database as a file, in bytes.
+pub(crate) fn size_bytes(entry: &StoredDatabase) -> usize {
+    entry.page_count as usize * entry.page_bytes as usize
 }
 
 pub(crate) fn not_found(id: &DatabaseId) -> Failure {

@@ -1,46 +1,51 @@
-//! Splits SQL text into tokens, as far as the shell needs to understand it.
+//! Splits SQL text into tokens.
 
 /// A token. White space and complete comments are none.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Token<'a> {
+pub enum Token<'a> {
     /// A keyword, a name or a number.
     Word(&'a str),
     /// A string or a name, without the quotes around it.
     Quoted(&'a str),
+    /// Any other character.
     Symbol(u8),
     /// The rest of the text, which is a string, a name or a comment without its end.
     Unended,
 }
 
 impl<'a> Token<'a> {
-    pub(super) fn is(self, keyword: &str) -> bool {
+    /// Whether this is the keyword, in upper or lower case.
+    pub fn is(self, keyword: &str) -> bool {
         matches!(self, Token::Word(word) if word.eq_ignore_ascii_case(keyword))
     }
 
-    pub(super) fn is_any(self, keywords: &[&str]) -> bool {
+    /// Whether this is one of the keywords.
+    pub fn is_any(self, keywords: &[&str]) -> bool {
         keywords.iter().any(|keyword| self.is(keyword))
     }
 
     /// Returns the text of a word, or that between quotes.
-    pub(super) fn name(self) -> Option<&'a str> {
+    pub fn name(self) -> Option<&'a str> {
         match self {
             Token::Word(name) | Token::Quoted(name) => Some(name),
             Token::Symbol(_) | Token::Unended => None,
         }
     }
 
-    pub(super) fn names(self, name: &str) -> bool {
+    /// Whether this is the name, with or without quotes.
+    pub fn names(self, name: &str) -> bool {
         self.name().is_some_and(|own| own.eq_ignore_ascii_case(name))
     }
 }
 
 /// The tokens of a text.
-pub(super) struct Tokens<'a> {
+pub struct Tokens<'a> {
     /// The text after the last token.
-    pub(super) rest: &'a str,
+    pub rest: &'a str,
 }
 
-pub(super) fn tokens(text: &str) -> Tokens<'_> {
+/// Returns a text's tokens.
+pub fn tokens(text: &str) -> Tokens<'_> {
     Tokens { rest: text }
 }
 
@@ -83,7 +88,7 @@ fn closing_quote(text: &str, opening: u8) -> Option<usize> {
 }
 
 /// Returns the text after leading white space and comments. A `/*` comment without an end is not skipped.
-pub(super) fn behind_comments(text: &str) -> &str {
+pub fn behind_comments(text: &str) -> &str {
     let mut rest = text;
     loop {
         rest = rest.trim_ascii_start();

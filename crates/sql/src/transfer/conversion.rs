@@ -9,17 +9,18 @@ use rusqlite::{Connection, MAIN_DB};
 
 use crate::limits::budget::Budget;
 use crate::limits::memory::Allowance;
-use crate::schema::quoted;
 use crate::sqlite::connection::{Purpose, open};
-use crate::sqlite::errors;
 use crate::sqlite::running::{Running, run};
 use crate::sqlite::session::{Session, VIRTUAL_TABLE_BYTES_MAX};
+use crate::sqlite::{errors, introspection};
 use crate::storage::stored::new_generation;
+use crate::text::ddl::quoted;
 
 /// Returns the contents of `image`, whose pages have `page_bytes`, as a new file without deleted data.
 pub(crate) fn convert(image: Vec<u8>, page_bytes: usize, limits: &SqlLimits) -> Result<Vec<u8>, Failure> {
     let killed = AtomicBool::new(false);
-    let running = Running::without_shard(image, Budget::new(Duration::from_millis(limits.import_cpu_ms), &killed));
+    let cpu = Duration::from_millis(limits.scaled_to(image.len()).import_cpu_ms);
+    let running = Running::without_shard(image, Budget::new(cpu, &killed));
     // Other pages may double the size of a file, and SQLite doubles the memory of a file that grows.
     let _allowance = Allowance::begin(limits.memory_bytes + 4 * limits.database_bytes);
     run(&running, || {
@@ -85,9 +86,13 @@ fn is_about_external_content(session: &Session<'_>, finding: &str) -> Result<boo
 
 /// Refuses a file if one of its values is too long for statements on this cluster.
 fn check_values(session: &Session<'_>, limits: &SqlLimits) -> Result<(), Failure> {
-    let tables = "SELECT t.name, c.name FROM pragma_table_list t JOIN pragma_table_xinfo(t.name) c \
-                  WHERE t.schema = 'main' AND t.type IN ('table', 'shadow') AND c.hidden = 0 AND t.name <> 'sqlite_schema'";
-    let columns = session.rows(tables, [], |row| Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?)))?;
+    let mut columns = Vec::new();
+    for table in
+        introspection::tables(session, &["table", "shadow"])?.into_iter().filter(|name| name != "sqlite_schema")
+    {
+        let stored = introspection::columns(session, &table)?.into_iter().filter(|(_, is_hidden)| !is_hidden);
+        columns.extend(stored.map(|(column, _)| (table.clone(), column)));
+    }
     for (table, column) in columns {
         let sql = format!("SELECT coalesce(max(octet_length({})), 0) FROM {}", quoted(&column), quoted(&table));
         let longest = session.rows(&sql, [], |row| row.get::<_, u32>(0))?.into_iter().max().unwrap_or(0) as usize;

@@ -93,7 +93,7 @@ fn parameters_are_all_given_and_none_too_many() {
         ("SELECT ?, ?", positional(1), "the statement has 2 parameters, and got 1 value"),
         ("SELECT 1", positional(1), "the statement has 0 parameters, and got 1 value"),
         ("SELECT :a, :b", named(&[":a"]), "no cell is given for parameter 2 (:b)"),
-        ("SELECT :a", named(&["a"]), "the statement has no parameter \"a\""),
+        ("SELECT :a", named(&["b"]), "the statement has no parameter \"b\""),
         ("SELECT ?, :a", named(&[":a"]), "no cell is given for parameter 1 (?)"),
     ] {
         assert_eq!(run(sql, parameters).unwrap_err(), problem, "{sql}");

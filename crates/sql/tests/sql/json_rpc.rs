@@ -309,7 +309,10 @@ fn statements_and_their_answers() {
         (vec!["delete from note; select * from nowhere"], failed(1, "no such table: nowhere")),
         (
             vec!["begin", "select 1"],
-            failed(23, "BEGIN is refused: all statements of a request are one transaction; use SAVEPOINT within it"),
+            failed(
+                23,
+                "BEGIN is refused: all statements of this request are one transaction; use SAVEPOINT, or a connection",
+            ),
         ),
         (vec!["attach '/tmp/x' as y"], failed(23, "ATTACH and VACUUM INTO are refused: a request has one database")),
         (vec!["select zeroblob(2000000)"], failed(18, "string or blob too big: above the limit of 1048576 bytes")),

@@ -45,14 +45,26 @@ fn what_no_request_may_do_is_refused_by_name() {
     for (sql, message) in [
         ("ATTACH '/etc/passwd' AS x", "ATTACH and VACUUM INTO are refused: a request has one database"),
         ("ATTACH ':memory:' AS x", "ATTACH and VACUUM INTO are refused: a request has one database"),
-        ("BEGIN", "BEGIN is refused: all statements of a request are one transaction; use SAVEPOINT within it"),
+        (
+            "BEGIN",
+            "BEGIN is refused: all statements of this request are one transaction; use SAVEPOINT, or a connection",
+        ),
         (
             "BEGIN IMMEDIATE",
-            "BEGIN is refused: all statements of a request are one transaction; use SAVEPOINT within it",
+            "BEGIN is refused: all statements of this request are one transaction; use SAVEPOINT, or a connection",
         ),
-        ("COMMIT", "COMMIT is refused: all statements of a request are one transaction; use SAVEPOINT within it"),
-        ("END", "COMMIT is refused: all statements of a request are one transaction; use SAVEPOINT within it"),
-        ("ROLLBACK", "ROLLBACK is refused: all statements of a request are one transaction; use SAVEPOINT within it"),
+        (
+            "COMMIT",
+            "COMMIT is refused: all statements of this request are one transaction; use SAVEPOINT, or a connection",
+        ),
+        (
+            "END",
+            "COMMIT is refused: all statements of this request are one transaction; use SAVEPOINT, or a connection",
+        ),
+        (
+            "ROLLBACK",
+            "ROLLBACK is refused: all statements of this request are one transaction; use SAVEPOINT, or a connection",
+        ),
         ("SELECT load_extension('/tmp/x.so')", "the function load_extension is refused"),
         ("SELECT fts3_tokenizer('simple')", "the function fts3_tokenizer is refused"),
         ("CREATE VIRTUAL TABLE c USING csv(filename='/etc/passwd')", "virtual tables of the module csv are refused"),

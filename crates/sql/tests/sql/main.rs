@@ -4,10 +4,12 @@
 
 mod basics;
 mod bounded;
+mod copies;
 mod functions;
 mod hostile;
 mod json_rpc;
 mod limits;
+mod migrations;
 mod model;
 mod parts;
 mod prepared;

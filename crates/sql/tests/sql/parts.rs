@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use cirrus_engine::Transaction;
 use cirrus_proto::Reason;
 use cirrus_proto::limits::{Limits, SqlLimits};
-use cirrus_sql::{Cell, DatabaseId, Databases, Migration, Request, Schema, Spent, Statement, changed_databases};
+use cirrus_proto::v1::SqlMigration;
+use cirrus_sql::{Cell, DatabaseId, Databases, Request, Schema, Spent, Statement, changed_databases};
 
 use crate::shard::{AMPLE, Shard, book};
 
@@ -125,7 +126,7 @@ fn an_upgrades_time_is_its_own() {
     let limits = SqlLimits { upgrade_cpu_ms: 30_000, ..SqlLimits::DEFAULT };
     let mut shard = shard(limits);
     let busy = "INSERT INTO t SELECT max(x) FROM (WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n WHERE x < 300000) SELECT x FROM n)";
-    let migration = Migration { number: 1, sql: busy.to_owned(), on_new: false };
+    let migration = SqlMigration { number: 1, sql: busy.to_owned(), ..Default::default() };
     let schema = Schema::declare(1, "CREATE TABLE t (x)", vec![migration], &limits).unwrap();
     let mut upgrade = |spent: Spent| {
         let mut transaction = Transaction::new(&shard.state, shard.head, &Limits::DEFAULT);

@@ -1,15 +1,17 @@
 //! Tests schemas, each of which is shared by all databases with the same dbname.
 
 use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::v1::SqlMigration;
 use cirrus_proto::{Failure, Reason};
-use cirrus_sql::{Cell, DatabaseId, Executed, ListFilter, Migration, Request, Schema, Statement, list};
+use cirrus_sql::{Cell, DatabaseId, Executed, ListFilter, Request, Schema, Staging, Statement, list};
 
 use crate::shard::{Shard, book, text};
 
 const LIMITS: SqlLimits = SqlLimits::DEFAULT;
 
 fn schema(version: u64, ddl: &str, migrations: &[(u64, &str)]) -> Schema {
-    let migration = |(number, sql): &(u64, &str)| Migration { number: *number, sql: (*sql).to_owned(), on_new: false };
+    let migration =
+        |(number, sql): &(u64, &str)| SqlMigration { number: *number, sql: (*sql).to_owned(), ..Default::default() };
     Schema::declare(version, ddl, migrations.iter().map(migration).collect(), &LIMITS).unwrap()
 }
 
@@ -76,7 +78,6 @@ fn a_later_version_adds_what_is_missing_and_drops_nothing() {
     execute(&mut shard, &schema(1, BOOK_1, &[]), "INSERT INTO addrbook(addr) VALUES ('a@x')").unwrap();
     shard.sql(&book(), "CREATE TABLE own(v)").unwrap();
     let second = schema(2, BOOK_2, &[]);
-    second.check_upgrade_from(&schema(1, BOOK_1, &[]), &LIMITS).unwrap();
     assert_eq!(
         rows(&mut shard, &second, "SELECT * FROM addrbook"),
         [[Cell::Integer(1), text("a@x"), Cell::Null, Cell::Integer(0)]]
@@ -134,7 +135,12 @@ fn migrations_run_once_in_order_before_indexes_and_triggers() {
     });
     assert_eq!(executed.unwrap().results[0].rows, [[Cell::Integer(0)]]);
     // Migrations that are meant for new databases do run there, for example to insert initial rows.
-    let seed = Migration { number: 1, sql: "INSERT INTO kinds VALUES ('home'), ('work')".to_owned(), on_new: true };
+    let seed = SqlMigration {
+        number: 1,
+        sql: "INSERT INTO kinds VALUES ('home'), ('work')".to_owned(),
+        on_new: true,
+        ..Default::default()
+    };
     let seeded = Schema::declare(1, "CREATE TABLE kinds(name)", vec![seed], &LIMITS).unwrap();
     let id = DatabaseId::new(2, "new", "kinds");
     let statements = [Statement::new("SELECT count(*) FROM kinds")];
@@ -163,7 +169,7 @@ fn a_failed_upgrade_fails_the_request_and_leaves_the_database_as_it_was() {
         (
             schema(2, BOOK_1, &[(1, "UPDATE addrbook SET addr = 'x'"), (2, "COMMIT")]),
             "migration 2",
-            "COMMIT is refused",
+            "its BEGIN and COMMIT do not match",
         ),
         (schema(2, BOOK_1, &[(1, "ATTACH ':memory:' AS x")]), "migration 1", "ATTACH and VACUUM INTO are refused"),
         (
@@ -199,8 +205,16 @@ fn a_failed_upgrade_fails_the_request_and_leaves_the_database_as_it_was() {
     assert_eq!(page.databases[0].schema_version, 1);
     let dedupe = "DELETE FROM addrbook WHERE id NOT IN (SELECT min(id) FROM addrbook GROUP BY addr)";
     let third = schema(3, BOOK_2, &[(1, dedupe)]);
-    assert!(shard.commit(|databases, transaction| databases.upgrade(transaction, &book(), &third)).unwrap());
-    assert!(!shard.commit(|databases, transaction| databases.upgrade(transaction, &book(), &third)).unwrap());
+    assert!(
+        shard
+            .commit(|databases, transaction| databases.upgrade(transaction, &book(), &third, Staging::Nothing))
+            .unwrap()
+    );
+    assert!(
+        !shard
+            .commit(|databases, transaction| databases.upgrade(transaction, &book(), &third, Staging::Nothing))
+            .unwrap()
+    );
     let info = shard.databases.describe(&shard.state, &book()).unwrap().info;
     assert_eq!((info.schema_version, info.upgrade_failure), (3, None));
 }
@@ -226,7 +240,7 @@ fn an_upgrade_goes_with_its_request() {
 
 #[test]
 fn a_schema_is_checked_when_it_is_declared() {
-    let declare = |ddl: &str, migrations: Vec<Migration>| Schema::declare(1, ddl, migrations, &LIMITS).unwrap_err();
+    let declare = |ddl: &str, migrations: Vec<SqlMigration>| Schema::declare(1, ddl, migrations, &LIMITS).unwrap_err();
     for (ddl, message) in [
         ("CREATE TABLE t(", "incomplete input"),
         ("CREATE TABLE t(a); CREATE TABLE t(b)", "table t already exists"),
@@ -248,7 +262,12 @@ fn a_schema_is_checked_when_it_is_declared() {
         assert_eq!(failure.metadata["step"], "ddl");
         assert!(failure.message.contains(message), "{ddl}: {failure}");
     }
-    let migration = |number: u64, sql: &str, on_new: bool| Migration { number, sql: sql.to_owned(), on_new };
+    let migration = |number: u64, sql: &str, on_new: bool| SqlMigration {
+        number,
+        sql: sql.to_owned(),
+        on_new,
+        ..Default::default()
+    };
     let failure = declare(BOOK_1, vec![migration(2, "", false), migration(2, "", false)]);
     assert_eq!(failure.message, "migrations: number 2 does not follow 2");
     let failure = declare(BOOK_1, vec![migration(4, "INSERT INTO missing VALUES (1)", true)]);
@@ -271,17 +290,4 @@ fn a_schema_is_checked_when_it_is_declared() {
         shard.sql(&book(), "SELECT body FROM words WHERE words MATCH 'fox'").unwrap().rows,
         [[text("quick fox")]]
     );
-}
-
-#[test]
-fn the_way_from_the_version_before_is_tried() {
-    let first = schema(1, BOOK_1, &[]);
-    let failure = schema(2, "CREATE TABLE addrbook(id INTEGER PRIMARY KEY, addr, n NOT NULL)", &[])
-        .check_upgrade_from(&first, &LIMITS)
-        .unwrap_err();
-    assert_eq!(failure.reason, Reason::SchemaInvalid);
-    assert_eq!(failure.metadata["step"], "column addrbook.n");
-    let failure =
-        schema(2, BOOK_1, &[(1, "UPDATE missing SET x = 1")]).check_upgrade_from(&first, &LIMITS).unwrap_err();
-    assert_eq!(failure.metadata["step"], "migration 1");
 }

@@ -26,9 +26,40 @@ const TABLE_CONSTRAINTS: &[&str] = &["constraint", "primary", "unique", "check",
 
 /// Returns the columns of `CREATE TABLE name(…)`; `None` if the text has no list of columns.
 pub(crate) fn column_definitions(sql: &str) -> Option<Vec<ColumnDefinition>> {
+    Some(definitions(sql)?.0.iter().filter_map(|text| column(text)).collect())
+}
+
+/// Whether the statement, as SQLite stores it, creates a table that is not virtual.
+pub(crate) fn is_ordinary_table(sql: &str) -> bool {
+    sql.starts_with("CREATE TABLE")
+}
+
+/// Returns a form in which two CREATE statements are equal unless they differ in more than case, quotes, comments and white space, and in
+/// the order of a table's columns and constraints.
+pub(crate) fn normalized(sql: &str) -> Vec<String> {
+    let words = |text: &str| {
+        let word =
+            |token: &str| if token.starts_with('\'') { token.to_owned() } else { unquoted(token).to_ascii_lowercase() };
+        Tokens(text).filter(|token| !is_space(token)).map(word).collect::<Vec<_>>().join(" ")
+    };
+    let Some((definitions, options)) = definitions(sql).filter(|_| is_ordinary_table(sql)) else {
+        return vec![words(sql)];
+    };
+    let mut parts: Vec<String> = definitions.iter().map(|text| words(text)).chain([words(options)]).collect();
+    parts.retain(|part| !part.is_empty());
+    parts.sort();
+    parts
+}
+
+fn is_space(token: &str) -> bool {
+    token.starts_with("--") || token.starts_with("/*") || token.trim().is_empty()
+}
+
+/// Returns the texts of a table's columns and constraints, and the text after them.
+pub(crate) fn definitions(sql: &str) -> Option<(Vec<String>, &str)> {
     let mut definitions = vec![String::new()];
-    let mut depth = 0;
-    for token in Tokens(sql) {
+    let (mut depth, mut tokens) = (0, Tokens(sql));
+    while let Some(token) = tokens.next() {
         match token {
             "(" => {
                 depth += 1;
@@ -39,7 +70,7 @@ pub(crate) fn column_definitions(sql: &str) -> Option<Vec<ColumnDefinition>> {
             ")" => {
                 depth -= 1;
                 if depth == 0 {
-                    return Some(definitions.iter().filter_map(|text| column(text)).collect());
+                    return Some((definitions, tokens.0));
                 }
             }
             "," if depth == 1 => {
@@ -88,8 +119,7 @@ pub(crate) fn quoted(name: &str) -> String {
 
 /// Returns the statement's first word, after comments and white space.
 pub(crate) fn first_word(sql: &str) -> &str {
-    let blank = |token: &&str| token.starts_with("--") || token.starts_with("/*") || token.trim().is_empty();
-    Tokens(sql).find(|token| !blank(token)).unwrap_or_default()
+    Tokens(sql).find(|token| !is_space(token)).unwrap_or_default()
 }
 
 /// Splits text into words, quoted names and strings, comments, white space, and single other characters.
