@@ -20,12 +20,14 @@ use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::CallResponse;
 use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_replication::{Evaluated, Evaluator, Preparation, Prepared, Stopped, ThreadKind};
+use cirrus_replication::{Evaluated, Evaluator, Preparation, Prepared, Stopped, ThreadKind, Wait};
 
 use self::participant::Participant;
 use self::yielding::Attempt;
 use crate::calls::{CallContext, CallRunner};
-use crate::catalog::{self, CATALOG_SHARD, CatalogHandle, library_changes, schedules, schemas};
+use crate::catalog::{self, CATALOG_SHARD, CatalogHandle, library_changes, rollouts, schedules, schemas};
+use crate::copies::{Gate, erasures_of};
+use crate::databases::messages::failure_reply;
 use crate::databases::{Owner, Schemas, SqlCommands};
 use crate::rights::Rights;
 use crate::shares::{Shares, StoredBytes};
@@ -51,9 +53,9 @@ pub(crate) struct ShardEvaluator {
 }
 
 impl ShardEvaluator {
-    pub(crate) fn new(shard_id: u32, context: &CallContext, sql: SqlLimits) -> Self {
+    pub(crate) fn new(shard_id: u32, context: &CallContext, sql: SqlLimits, gate: Gate) -> Self {
         let catalog = context.catalog.clone();
-        let sql = SqlCommands::new(Owner::Shard(shard_id), sql, Schemas::Catalog(catalog.clone()));
+        let sql = SqlCommands::new(Owner::Shard(shard_id), sql, Schemas::Catalog(catalog.clone())).with_gate(gate);
         let CallContext { rights, shares, stored, .. } = context.clone();
         ShardEvaluator {
             shard_id,
@@ -99,7 +101,10 @@ impl ShardEvaluator {
                     }
                 }
             }
-            Kind::Lock(request) => reply::Kind::Locked(self.participant().lock(request, transaction)?),
+            Kind::Lock(request) => {
+                self.sql.gate.as_mut().map_or(Ok(()), |gate| gate.check_lock(request, transaction))?;
+                reply::Kind::Locked(self.participant().lock(request, transaction)?)
+            }
             Kind::Release(request) => {
                 let released = self.participant().release(request, transaction)?;
                 let procedure =
@@ -120,6 +125,12 @@ impl ShardEvaluator {
             Kind::SqlRemove(command) => self.sql.remove(command, transaction)?,
             Kind::SqlImport(command) => self.sql.import(command, transaction)?,
             Kind::SqlUpgrade(command) => self.sql.upgrade(command, transaction)?,
+            Kind::SqlCommit(commit) => {
+                self.sql.commit(commit, erasures_of(&self.rights, describe(command).scope().user())?, transaction)?
+            }
+            Kind::SqlRun(_) => {
+                return Err(Failure::internal("a connection's statement has reached the executor").into());
+            }
             Kind::Put(_)
             | Kind::Delete(_)
             | Kind::Increment(_)
@@ -146,7 +157,11 @@ impl ShardEvaluator {
             Kind::SetLibraryLimits(request) => library_changes::set_limits(request, transaction)?,
             Kind::ScheduleProcedure(request) => schedules::create(request, transaction)?,
             Kind::DeleteSchedule(request) => schedules::delete(request, transaction)?,
-            Kind::SqlPutSchema(request) => schemas::put(request, transaction, self.sql.limits())?,
+            Kind::SqlPutSchema(request) => {
+                schemas::put(request, transaction, self.sql.limits(), self.catalog.feature_level())?
+            }
+            Kind::SqlChangeRollout(request) => rollouts::change(request, transaction)?,
+            Kind::SqlAdvanceRollout(page) => rollouts::advance(page, transaction)?,
             Kind::SqlPutSphivedbSettings(request) => schemas::put_sphivedb_settings(request, transaction)?,
         }))
     }
@@ -207,6 +222,10 @@ impl ShardEvaluator {
         {
             return Ok(evaluated);
         }
+        if matches!(&command.kind, Some(Kind::SqlCommit(commit)) if matches!(commit.step, Some(pb::sql_commit::Step::Begin(_))))
+        {
+            return Ok(evaluated);
+        }
         sessions::remember(transaction, command, &evaluated.reply)?;
         Ok(evaluated)
     }
@@ -264,9 +283,15 @@ impl Evaluator for ShardEvaluator {
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
     ) -> Result<Evaluated, Stopped> {
+        // The executor leaves a wait if the command has met another obstacle as well.
+        self.take_wait();
         let evaluated = self.dispatch(command, transaction, thread);
         self.attempt = Attempt::default();
-        evaluated
+        if self.sql.gate.as_ref().is_some_and(|gate| gate.wait.is_some()) { Err(Stopped::Waits) } else { evaluated }
+    }
+
+    fn take_wait(&mut self) -> Option<Wait> {
+        self.sql.gate.as_mut()?.wait.take()
     }
 
     fn boundary(&self, head: &ShardHead) -> Result<Boundary, Failure> {
@@ -301,14 +326,4 @@ fn evaluated(kind: reply::Kind) -> Evaluated {
 
 fn is_procedures_answer(reason: Option<Reason>) -> bool {
     matches!(reason, Some(Reason::ProcedureFailed | Reason::ProcedureReturnedNothing))
-}
-
-fn failure_reply(failure: Failure) -> Reply {
-    Reply {
-        kind: Some(reply::Kind::Failure(pb::CommandFailure {
-            reason: failure.reason.as_str().to_owned(),
-            message: failure.message,
-            metadata: failure.metadata.into_iter().collect(),
-        })),
-    }
 }

@@ -23,10 +23,12 @@ use tokio::time::Instant;
 use crate::call_metrics::{self, KnownProcedures};
 use crate::calls::{self, CallContext, CallControls, CallId, LogBook, LogSettings, RuntimeId};
 use crate::catalog::{CATALOG_SHARD, CatalogHandle, offers_dbfile, schemas};
+use crate::copies::{CopyContext, Gate, LargeChanges, SqlConnections};
 use crate::databases;
 use crate::evaluator::ShardEvaluator;
 use crate::governor::{self, Governor, SuspensionSettings};
-use crate::reads::{ReadCalls, ReadPool, Reader, SqlReads, stream_query};
+use crate::pool::ReadPool;
+use crate::reads::{ReadCalls, Reader, SqlReads, stream_query};
 use crate::rights::{Rights, RightsSettings};
 use crate::shares::{Shares, StoredBytes};
 
@@ -53,6 +55,8 @@ pub struct Evaluators {
     context: CallContext,
     controls: Arc<CallControls>,
     reader: Reader,
+    large_changes: Arc<LargeChanges>,
+    connections: Arc<SqlConnections>,
 }
 
 impl Evaluators {
@@ -89,20 +93,30 @@ impl Evaluators {
             stored,
         };
         let controls = Arc::new(CallControls::default());
+        let large_changes =
+            LargeChanges::new(CopyContext::new(settings.sql, &catalog, &context.rights, &context.shares));
         let reader = Reader {
             limits: settings.limits,
             calls: ReadCalls::new(context.clone(), controls.clone(), settings.sql),
-            databases: SqlReads::new(settings.sql, catalog, context.shares.clone()),
+            databases: SqlReads::new(settings.sql, catalog, context.shares.clone(), large_changes.clone()),
             rights: context.rights.clone(),
             shares: context.shares.clone(),
             disk: ReadPool::new("read"),
         };
-        Ok(Evaluators { settings, context, controls, reader })
+        Ok(Evaluators {
+            settings,
+            context,
+            controls,
+            reader,
+            connections: SqlConnections::new(&large_changes),
+            large_changes,
+        })
     }
 
     /// Creates the evaluator for a shard's executor.
     pub fn for_shard(&self, shard_id: u32) -> Box<dyn Evaluator> {
-        let evaluator = ShardEvaluator::new(shard_id, &self.context, self.settings.sql);
+        let evaluator =
+            ShardEvaluator::new(shard_id, &self.context, self.settings.sql, Gate::new(shard_id, &self.large_changes));
         self.controls.register(RuntimeId::Shard(shard_id), evaluator.control());
         Box::new(evaluator)
     }
@@ -125,6 +139,16 @@ impl Evaluators {
     /// Returns the callers' and users' shares of this node.
     pub fn shares(&self) -> &Arc<Shares> {
         &self.context.shares
+    }
+
+    /// Returns what serves clients' connections to databases.
+    pub fn sql_connections(&self) -> &Arc<SqlConnections> {
+        &self.connections
+    }
+
+    /// Returns what runs the changes to databases that are too large for an executor.
+    pub fn large_changes(&self) -> &LargeChanges {
+        &self.large_changes
     }
 
     /// Returns the bytes that users have stored.
@@ -178,7 +202,7 @@ impl Evaluators {
         request: &SqlQueryStreamRequest,
         visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
-        stream_query((&self.context.catalog, &self.settings.sql), shard, request, visit)
+        stream_query((&self.context.catalog, &self.settings.sql, &self.large_changes), shard, request, visit)
     }
 
     /// Whether the procedure is declared read-only, according to this node's catalog.
@@ -201,8 +225,8 @@ impl Evaluators {
             }
         }
         for dbname in BTreeSet::from_iter(databases.iter().map(|database| &database.dbname)) {
-            let schema = catalog.read(|reads| schemas::current(reads, dbname)).ok().flatten();
-            schema.map(|schema| schema.version).hash(&mut hasher);
+            let schema = catalog.schema(dbname, 0, std::time::Duration::ZERO, &self.settings.sql).ok().flatten();
+            schema.map(|schema| schema.version()).hash(&mut hasher);
         }
         hasher.finish()
     }

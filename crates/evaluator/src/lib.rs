@@ -1,7 +1,8 @@
 //! Evaluates everything that a shard runs: commands and queries, procedures, SQL, and the catalog's own commands.
 //!
 //! This crate owns the evaluator that every shard's executor calls (`evaluator`), procedure calls (`calls`) and their admission
-//! (`governor`), databases (`databases`), reads of a replica (`reads`), and the catalog, including this node's replica of it (`catalog`).
+//! (`governor`), databases (`databases`) and private copies of them (`copies`), reads of a replica (`reads`), and the catalog,
+//! including this node's replica of it (`catalog`).
 //! It decides whether a caller may run a request (`rights`), and when (`shares`). The rest of the node uses
 //! [`Evaluators`]. This crate knows nothing about other nodes or who leads.
 //!
@@ -17,10 +18,12 @@
 mod call_metrics;
 mod calls;
 pub mod catalog;
+mod copies;
 pub mod databases;
 mod evaluator;
 mod evaluators;
 mod governor;
+mod pool;
 mod reads;
 mod rights;
 mod shares;
@@ -28,6 +31,7 @@ mod token_bucket;
 
 pub use calls::read_recorder::READ_USERS_MAX;
 pub use calls::{CallId, LogSettings, last_of};
+pub use copies::{LargeChanges, SqlConnections};
 pub use evaluators::{EvaluatorSettings, Evaluators};
 pub use governor::SuspensionSettings;
 pub use reads::{await_consistency, check_user, export_database};

@@ -58,8 +58,12 @@ pub(crate) struct ReadPool<T> {
 
 impl<T: Send + 'static> ReadPool<T> {
     pub(crate) fn new(what: &'static str) -> Self {
+        ReadPool::with_size(what, READS_PER_CORE)
+    }
+
+    pub(crate) fn with_size(what: &'static str, per_core: usize) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        ReadPool { what, permits: FairSemaphore::new(cores.max(2) * READS_PER_CORE), idle: Arc::default() }
+        ReadPool { what, permits: FairSemaphore::new(cores.max(2) * per_core), idle: Arc::default() }
     }
 
     /// Reads a snapshot of this node's newest state. Uses an idle `T`, or else creates one with `make`. Waits until the deadline at most.

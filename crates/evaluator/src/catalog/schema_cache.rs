@@ -11,7 +11,7 @@ use cirrus_sql::Schema;
 use parking_lot::Mutex;
 
 use super::reads::Reads;
-use super::schemas;
+use super::{rollouts, schemas};
 
 /// Maximum number of cached dbnames, including those without a schema.
 const DBNAMES_KEPT: usize = 4096;
@@ -59,7 +59,7 @@ impl SchemaCache {
             None => {
                 // Running the DDL may take a while, so release the lock while it runs.
                 drop(kept);
-                let schema = Arc::new(schemas::declared(&stored, limits)?);
+                let schema = Arc::new(Schema::load(stored, limits)?);
                 kept = self.0.lock();
                 if kept.declared.len() >= DBNAMES_KEPT {
                     kept.declared.clear();
@@ -67,6 +67,10 @@ impl SchemaCache {
                 kept.declared.insert(dbname.to_owned(), schema.clone());
                 schema
             }
+        };
+        let schema = match rollouts::stable(reads, dbname)? {
+            Some(stable) => Arc::new(Schema::load(stable, limits)?.with_rollout(schema)),
+            None => schema,
         };
         if kept.applied_next == applied_next {
             kept.current.insert(dbname.to_owned(), Some(schema.clone()));

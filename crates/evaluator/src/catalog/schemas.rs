@@ -11,14 +11,13 @@ use bytes::Bytes;
 use cirrus_engine::Transaction;
 use cirrus_proto::internal::v1::{StoredSphivedbSettings, Table, reply};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::{
-    SqlMigration, SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlSchema,
-};
-use cirrus_proto::{Failure, Reason};
-use cirrus_sql::{DatabaseId, Migration, Schema};
+use cirrus_proto::v1::{SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlSchema};
+use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_sql::DatabaseId;
 use prost::Message as _;
 
 use super::reads::{Reads, decode};
+use super::rollouts;
 
 /// Maximum number of dbnames with a schema.
 const SCHEMAS_MAX: usize = 1024;
@@ -47,15 +46,31 @@ pub(crate) fn all(reads: &dyn Reads) -> Result<Vec<SqlSchema>, Failure> {
     let stored = reads.entries(SCHEMA_PREFIX)?.into_iter();
     let bare = |(_, value): (Vec<u8>, Bytes)| {
         let schema: SqlSchema = decode("schema", value)?;
-        Ok(SqlSchema { ddl: String::new(), migrations: Vec::new(), ..schema })
+        let rollout = rollouts::stored(reads, &schema.dbname)?.rollout;
+        Ok(SqlSchema { ddl: String::new(), migrations: Vec::new(), plan: None, rollout, ..schema })
     };
     stored.map(bare).collect()
 }
 
-/// Compiles a schema by running its DDL, so that databases can be upgraded to it.
-pub(crate) fn declared(schema: &SqlSchema, limits: &SqlLimits) -> Result<Schema, Failure> {
-    let migration = |one: &SqlMigration| Migration { number: one.number, sql: one.sql.clone(), on_new: one.on_new };
-    Schema::declare(schema.version, &schema.ddl, schema.migrations.iter().map(migration).collect(), limits)
+/// Whether a request says the same as the current version.
+pub fn is_unchanged(current: &SqlSchema, request: &SqlPutSchemaRequest) -> bool {
+    (&current.ddl, &current.migrations) == (&request.ddl, &cirrus_sql::in_stored_order(current, &request.migrations))
+        && request.foreign_keys.is_none_or(|on| on == current.foreign_keys)
+}
+
+/// Version 0.2 ignores the plan: it adds what the DDL has, and then runs the migrations.
+fn check_old_nodes_agree(request: &SqlPutSchemaRequest, schema: &SqlSchema) -> Result<(), Failure> {
+    let plan = schema.plan.clone().unwrap_or_default();
+    let needs_plan = match &plan.steps[..] {
+        [.., before, step] => step.last_migration > before.last_migration && !step.tables_first,
+        _ => false,
+    };
+    if needs_plan || plan.objects.is_empty() || schema.foreign_keys || request.rollout.is_some() {
+        let text =
+            format!("this schema needs feature level {}: see `cirrus upgrade status`", feature_level::TRANSACTIONS);
+        return Err(Failure::new(Reason::ChangeRefused, text));
+    }
+    Ok(())
 }
 
 /// Stores the next version of a schema, after running its DDL and testing the upgrade from the previous version.
@@ -63,11 +78,12 @@ pub(crate) fn put(
     request: &SqlPutSchemaRequest,
     transaction: &mut Transaction<'_>,
     limits: &SqlLimits,
+    level: u32,
 ) -> Result<reply::Kind, Failure> {
     DatabaseId::new(0, "user", request.dbname.clone()).check(limits)?;
     let before = current(transaction, &request.dbname)?;
     if let Some(before) = &before
-        && (&before.ddl, &before.migrations) == (&request.ddl, &request.migrations)
+        && is_unchanged(before, request)
     {
         let response = SqlPutSchemaResponse { version: before.version, changed: false };
         return Ok(reply::Kind::SqlPutSchema(response));
@@ -80,24 +96,15 @@ pub(crate) fn put(
         }
     }
     let floor = super::layout::read(transaction)?.number_floor();
+    let version = before.as_ref().map_or(0, |before| before.version).max(floor) + 1;
     let schema = SqlSchema {
-        dbname: request.dbname.clone(),
-        version: before.as_ref().map_or(0, |before| before.version).max(floor) + 1,
-        ddl: request.ddl.clone(),
-        migrations: request.migrations.clone(),
         created_at_ms: transaction.now_ms(),
+        ..cirrus_sql::next_version(before.as_ref(), request, version, limits)?
     };
-    let next = declared(&schema, limits)?;
-    if let Some(before) = &before {
-        let earlier = declared(before, limits)?;
-        // The last migrations must not be removed: databases that already ran them would skip later migrations with the same numbers.
-        if next.last_migration() < earlier.last_migration() {
-            let (last, before) = (next.last_migration(), earlier.last_migration());
-            let problem = format!("end at number {last}, and those of the version before at {before}");
-            return Err(Failure::invalid_field("migrations", problem));
-        }
-        next.check_upgrade_from(&earlier, limits)?;
+    if level < feature_level::TRANSACTIONS {
+        check_old_nodes_agree(request, &schema)?;
     }
+    rollouts::begin(before, &schema, request.rollout, transaction)?;
     transaction.write(Table::Catalog, schema_key(&schema.dbname), schema.encode_to_vec().into())?;
     Ok(reply::Kind::SqlPutSchema(SqlPutSchemaResponse { version: schema.version, changed: true }))
 }

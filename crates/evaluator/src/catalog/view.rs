@@ -69,6 +69,12 @@ impl CatalogHandle {
         let _ = self.replication.set((Arc::downgrade(replication), shard_count));
     }
 
+    /// Returns this node's replica of any shard. Fails with NO_LEADER.
+    pub(crate) fn replica(&self, shard_id: u32) -> Result<Arc<cirrus_replication::Shard>, Failure> {
+        let replica = self.replication.get().and_then(|(replication, _)| replication.upgrade()?.shard(shard_id));
+        replica.ok_or_else(|| Failure::new(Reason::NoLeader, format!("this node has no replica of shard {shard_id}")))
+    }
+
     /// Returns the slots of the data shard with this head.
     pub(crate) fn slots_of(&self, shard_id: u32, head: &ShardHead) -> Result<SlotRange, Failure> {
         let first = || self.replication.get().filter(|(_, count)| (1..=*count).contains(&shard_id));

@@ -6,16 +6,19 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cirrus_engine::{Transaction, evaluate_batch, named_database};
+use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{self as pb, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{BatchRequest, SqlDatabase, SqlExecuteResponse, SqlResult, SqlStatement};
 use cirrus_proto::{Failure, Reason};
-use cirrus_sql::{DatabaseId, Databases, Prepared, Removal, Request, Schema, Spent};
+use cirrus_sql::{DatabaseId, Databases, Prepared, Removal, Request, Schema, Spent, Staging, blame_upgrade};
+use prost::Message as _;
 use tokio::time::Instant;
 
 use super::messages::{self, database_id, import_part, results};
 use super::metrics::{Owner, RequestKind, Sizes, SqlMeters};
 use crate::catalog::{CATALOG_WAIT, CatalogHandle};
+use crate::copies::Gate;
 
 /// Where the databases' schemas come from.
 pub(crate) enum Schemas {
@@ -43,12 +46,12 @@ impl CallUpgrades {
         &mut self,
         databases: &mut Databases,
         id: &DatabaseId,
-        schema: &Schema,
+        (schema, staging): (&Schema, Staging),
         transaction: &mut Transaction<'_>,
     ) -> Result<(), Failure> {
         if let Some((_, prepared)) = self.prepared.take_if(|(of, _)| of == id) {
             databases.begin_call(self.slice, Some(prepared));
-            databases.upgrade(transaction, id, schema)?;
+            databases.upgrade(transaction, id, schema, staging)?;
         }
         databases.begin_call(self.slice, None);
         Ok(())
@@ -83,6 +86,8 @@ pub(crate) struct SqlCommands {
     meters: Option<SqlMeters>,
     /// Set while a call is evaluated that may yield.
     pub(crate) call_upgrades: Option<CallUpgrades>,
+    /// Only a shard's executor has one.
+    pub(crate) gate: Option<Gate>,
 }
 
 impl SqlCommands {
@@ -100,7 +105,43 @@ impl SqlCommands {
             spent: Spent::default(),
             meters: None,
             call_upgrades: None,
+            gate: None,
         }
+    }
+
+    pub(crate) fn with_gate(self, gate: Gate) -> Self {
+        SqlCommands { gate: Some(gate), ..self }
+    }
+
+    fn check_write(&mut self, id: &DatabaseId, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+        self.gate.as_mut().map_or(Ok(()), |gate| gate.check_write(id, transaction))
+    }
+
+    /// A batch or a call also changes keys, and so must fit into one entry.
+    fn staging(&self, kind: RequestKind) -> Staging {
+        match (self.gate.as_ref().is_some_and(Gate::allows_staging), kind) {
+            (false, _) => Staging::Nothing,
+            (true, RequestKind::Execute) => Staging::Request,
+            (true, _) => Staging::Upgrade,
+        }
+    }
+
+    /// Notes what follows from a request's failure.
+    fn note(
+        &mut self,
+        failure: Failure,
+        id: DatabaseId,
+        is_rollout: bool,
+        transaction: &mut Transaction<'_>,
+    ) -> Failure {
+        let failure = match &mut self.gate {
+            Some(gate) => gate.after(failure, &id, is_rollout, transaction),
+            None => failure,
+        };
+        if failure.reason == Reason::SchemaUpgradeFailed {
+            self.failed_upgrade = Some(id);
+        }
+        failure
     }
 
     /// Evaluates a request and records its cost in the metrics.
@@ -115,7 +156,10 @@ impl SqlCommands {
         let outcome = evaluate(self, transaction);
         let write_bytes = transaction.write_set_bytes().saturating_sub(written_before);
         let Some(meters) = &mut self.meters else { return outcome };
-        if !self.databases.as_ref().is_some_and(Databases::has_yielded) && !transaction.is_discarded() {
+        if !self.databases.as_ref().is_some_and(Databases::has_yielded)
+            && !transaction.is_discarded()
+            && !outcome.as_ref().is_err_and(|failure| Staging::needed_after(failure) == Staging::Request)
+        {
             // If the request was prepared, its statements ran before it began here.
             let ran =
                 if matches!(kind, RequestKind::Execute | RequestKind::Batch) { self.spent.cpu } else { Duration::ZERO };
@@ -198,6 +242,9 @@ impl SqlCommands {
     ) -> Result<Vec<SqlResult>, Failure> {
         self.spent = Spent::default();
         let id = database_id(named_database(database)?);
+        if !options.read_only {
+            self.check_write(&id, transaction)?;
+        }
         let statements = messages::statements(statements, options.scripts)?;
         let schema = self.schema(&id.dbname, transaction)?;
         let request = Request::new(&id, &statements);
@@ -208,12 +255,13 @@ impl SqlCommands {
             spent: options.spent,
             distinct_columns: options.distinct_columns,
             killed: options.killed.unwrap_or(request.killed),
+            staging: self.staging(options.kind),
             ..request
         };
         let databases = open(&mut self.databases, self.limits)?;
         let mut call = self.call_upgrades.as_mut().zip(request.schema);
         let begun = match &mut call {
-            Some((upgrades, schema)) => upgrades.begin_request(databases, &id, schema, transaction),
+            Some((upgrades, schema)) => upgrades.begin_request(databases, &id, (schema, request.staging), transaction),
             None => Ok(()),
         };
         let outcome = begun.and_then(|()| {
@@ -225,18 +273,20 @@ impl SqlCommands {
             self.spent = databases.spent();
             outcome
         });
+        // A database whose upgrade fails stays readable.
+        let outcome = outcome.or_else(|upgrade| {
+            if upgrade.reason != Reason::SchemaUpgradeFailed || transaction.is_read_only() {
+                return Err(upgrade);
+            }
+            databases.record_upgrade_failure(transaction, &id, &upgrade)?;
+            let read = databases.query_within(transaction, Request { schema: None, ..request });
+            self.spent += databases.spent();
+            read.map_err(|failure| blame_upgrade(upgrade, failure))
+        });
         if let Some((upgrades, _)) = call {
             upgrades.end_request(databases, &id);
         }
-        match outcome {
-            Ok(found) => Ok(results(found)),
-            Err(failure) => {
-                if failure.reason == Reason::SchemaUpgradeFailed {
-                    self.failed_upgrade = Some(id);
-                }
-                Err(failure)
-            }
-        }
+        outcome.map(results).map_err(|failure| self.note(failure, id, false, transaction))
     }
 
     /// Returns the resources that the last [`run`](Self::run) used.
@@ -253,6 +303,7 @@ impl SqlCommands {
         let id = database_id(named_database(request.database.as_ref())?);
         let sizes = Sizes { dbname: &id.dbname, ..Sizes::default() };
         self.measured(RequestKind::Remove, sizes, transaction, |this, transaction| {
+            this.check_write(&id, transaction)?;
             let databases = this.databases()?;
             let removal = match command.unfinished_only {
                 true => databases.remove_unfinished(transaction, &id, command.generation)?,
@@ -270,6 +321,7 @@ impl SqlCommands {
         let id = database_id(named_database(command.database.as_ref())?);
         let sizes = Sizes { dbname: &id.dbname, bytes: command.pages.len(), ..Sizes::default() };
         self.measured(RequestKind::Import, sizes, transaction, |this, transaction| {
+            this.check_write(&id, transaction)?;
             this.databases()?.import(transaction, &id, &import_part(command))?;
             Ok(reply::Kind::Done(pb::Done {}))
         })
@@ -283,13 +335,51 @@ impl SqlCommands {
         let id = database_id(named_database(command.database.as_ref())?);
         let sizes = Sizes { dbname: &id.dbname, ..Sizes::default() };
         let upgraded = self.measured(RequestKind::Upgrade, sizes, transaction, |this, transaction| {
-            match this.schema(&id.dbname, transaction)? {
-                Some(schema) => this.databases()?.upgrade(transaction, &id, &schema),
-                None => Ok(false),
-            }
-        });
-        let upgraded = upgraded.inspect_err(|_| self.failed_upgrade = Some(id))?;
+            let Some(schema) = this.schema(&id.dbname, transaction)? else { return Ok(false) };
+            let (schema, staging) =
+                (if command.is_rollout { schema.newest() } else { schema }, this.staging(RequestKind::Upgrade));
+            this.check_write(&id, transaction).inspect_err(|_| {
+                this.gate.iter_mut().filter(|_| command.is_rollout).for_each(Gate::limit_wait_of_rollout);
+            })?;
+            let upgraded = this.databases()?.upgrade(transaction, &id, &schema, staging);
+            upgraded.map_err(|failure| this.note(failure, id.clone(), command.is_rollout, transaction))
+        })?;
         Ok(reply::Kind::SqlUpgrade(pb::SqlUpgraded { upgraded }))
+    }
+
+    /// Takes a step in storing a private copy. `erasures` is how often its user has been erased by now.
+    pub(crate) fn commit(
+        &mut self,
+        command: &pb::SqlCommit,
+        erasures: u32,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<reply::Kind, Failure> {
+        let id = database_id(named_database(command.database.as_ref())?);
+        match command.step.as_ref().ok_or_else(|| Failure::invalid_field("step", "one must be set"))? {
+            Step::Stage(_) | Step::Change(_) if erasures != command.erasures => {
+                Err(Failure::new(Reason::TransactionAborted, "the user was erased during the transaction"))
+            }
+            // The read waits for a transaction across shards that has locked the user.
+            Step::Begin(_) => transaction.read(pb::Table::Sql, &cirrus_sql::entry_key(&id)).map(drop),
+            Step::Stage(part) => {
+                self.databases()?.stage(transaction, (&id, command.page_set), part.first_page, &part.pages)
+            }
+            Step::Change(change) => {
+                let sizes = Sizes { dbname: &id.dbname, ..Sizes::default() };
+                self.measured(RequestKind::Commit, sizes, transaction, |this, transaction| {
+                    this.databases()?.commit(transaction, &id, change)
+                })
+            }
+            Step::Abort(_) => Ok(()),
+            Step::Discard(_) => cirrus_sql::discard_page_set(transaction, &id, command.page_set),
+            Step::UpgradeFailure(failure) => {
+                self.databases()?.record_upgrade_failure(transaction, &id, &failure.clone().into())
+            }
+        }?;
+        Ok(pb::Reply::decode(command.reply.clone())
+            .map_err(Failure::internal)?
+            .kind
+            .unwrap_or(reply::Kind::Done(pb::Done {})))
     }
 
     /// If a command ended with a failed upgrade, records the failure in the database's entry; see [`Databases::record_upgrade_failure`].

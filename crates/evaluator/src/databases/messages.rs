@@ -22,7 +22,7 @@ pub fn statements(statements: &[SqlStatement], scripts: bool) -> Result<Vec<Stat
     statements.iter().map(|one| statement(one, scripts)).collect()
 }
 
-fn statement(statement: &SqlStatement, script: bool) -> Result<Statement, Failure> {
+pub(crate) fn statement(statement: &SqlStatement, script: bool) -> Result<Statement, Failure> {
     let parameters = if statement.named_parameters.is_empty() {
         Parameters::Positional(statement.parameters.iter().map(cell).collect::<Result<_, _>>()?)
     } else {
@@ -144,5 +144,16 @@ pub(crate) fn import_part(command: &pb::SqlImport) -> ImportPart {
         pages: command.pages.clone(),
         schema_version: command.schema_version,
         migration: command.migration,
+    }
+}
+
+/// Returns a failure as a reply, which can be stored under a request id.
+pub(crate) fn failure_reply(failure: Failure) -> pb::Reply {
+    pb::Reply {
+        kind: Some(pb::reply::Kind::Failure(pb::CommandFailure {
+            reason: failure.reason.as_str().to_owned(),
+            message: failure.message,
+            metadata: failure.metadata.into_iter().collect(),
+        })),
     }
 }

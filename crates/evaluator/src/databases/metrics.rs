@@ -28,10 +28,14 @@ pub(crate) enum RequestKind {
     Stream,
     Describe,
     List,
+    /// The commit of a private copy.
+    Commit,
+    /// A page of a query over all users.
+    Fleet,
 }
 
 impl RequestKind {
-    const ALL: [RequestKind; 10] = [
+    const ALL: [RequestKind; 12] = [
         RequestKind::Execute,
         RequestKind::Batch,
         RequestKind::Call,
@@ -42,6 +46,8 @@ impl RequestKind {
         RequestKind::Stream,
         RequestKind::Describe,
         RequestKind::List,
+        RequestKind::Commit,
+        RequestKind::Fleet,
     ];
 
     fn name(self) -> &'static str {
@@ -56,6 +62,8 @@ impl RequestKind {
             RequestKind::Stream => "stream",
             RequestKind::Describe => "describe",
             RequestKind::List => "list",
+            RequestKind::Commit => "commit",
+            RequestKind::Fleet => "fleet",
         }
     }
 }

@@ -75,7 +75,7 @@ impl ShardEvaluator {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         let RestoreUser { user, token, step, erasures, .. } = command;
-        if self.rights.keys().ring()?.is_some_and(|ring| ring.generation(ring.leaf(user)) != *erasures) {
+        if crate::copies::erasures_of(&self.rights, user)? != *erasures {
             return Err(Failure::new(Reason::ChangeRefused, "the user was erased during the restore"));
         }
         let own = |database: &Option<SqlDatabase>| match named_database(database.as_ref())? {

@@ -97,9 +97,12 @@ impl ShardEvaluator {
                     Some(Kind::Batch(batch)) => Some(sql.batch(batch, transaction)),
                     Some(Kind::SqlExecute(execute)) => Some(sql.execute(execute, transaction)),
                     Some(Kind::SqlUpgrade(upgrade)) => Some(sql.upgrade(upgrade, transaction)),
-                    _ => slow_upgrade
-                        .as_ref()
-                        .map(|id| sql.upgrade(&SqlUpgrade { database: Some(database_message(id)) }, transaction)),
+                    _ => slow_upgrade.as_ref().map(|id| {
+                        sql.upgrade(
+                            &SqlUpgrade { database: Some(database_message(id)), is_rollout: false },
+                            transaction,
+                        )
+                    }),
                 };
                 sql.databases().map(cirrus_sql::Databases::take_prepared)
             };

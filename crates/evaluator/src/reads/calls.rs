@@ -13,10 +13,10 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Shard, SnapshotView, Stopped, is_final};
 use tokio::time::Instant;
 
-use super::pool::ReadPool;
 use super::timed::{ReadTime, Timed};
 use crate::calls::{CallContext, CallControls, CallRunner, RuntimeId};
 use crate::databases::{Owner, Schemas, SqlCommands};
+use crate::pool::ReadPool;
 use crate::shares::Claim;
 
 /// Runs this node's read-only calls.
@@ -80,7 +80,7 @@ impl ReadCalls {
                     Ok(query_result::Kind::CallWithReads(CallWithReads { response: Some(response), reads }))
                 }
                 Err(Stopped::Failed(failure)) => Err(failure),
-                Err(Stopped::NeedsOwnThread | Stopped::Yielded) => {
+                Err(Stopped::NeedsOwnThread | Stopped::Yielded | Stopped::Waits) => {
                     Err(Failure::internal("a read-only call gave up its own thread"))
                 }
             };

@@ -8,20 +8,22 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use cirrus_engine::{View, named_database};
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Query, SqlShardList, SqlShardListResult, query, query_result};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::{SlotRange, SqlDatabase, SqlQueryResponse};
+use cirrus_proto::v1::{ReadConsistency, SlotRange, SqlDatabase, SqlQueryResponse};
+use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_replication::{Shard, ShardClock, SnapshotView};
-use cirrus_sql::{Databases, ListFilter, Request};
+use cirrus_sql::{Databases, ListFilter, Request, Staging};
 use tokio::time::Instant;
 
-use super::pool::ReadPool;
+use super::fleet;
 use crate::catalog::{CATALOG_WAIT, CatalogHandle};
+use crate::copies::LargeChanges;
 use crate::databases::messages::{
     database_id, database_message, description_message, info_message, results, statements,
 };
 use crate::databases::metrics::{Owner, RequestKind, Sizes, SqlMeters};
+use crate::pool::ReadPool;
 use crate::shares::{Claim, Shares};
 
 /// Answers reads of databases from this node's replicas.
@@ -30,6 +32,7 @@ pub(crate) struct SqlReads {
     catalog: Arc<CatalogHandle>,
     shares: Arc<Shares>,
     pool: ReadPool<Reader>,
+    large: Arc<LargeChanges>,
 }
 
 /// The SQLite databases that are open for queries.
@@ -39,8 +42,13 @@ struct Reader {
 }
 
 impl SqlReads {
-    pub(crate) fn new(limits: SqlLimits, catalog: Arc<CatalogHandle>, shares: Arc<Shares>) -> Self {
-        SqlReads { limits, catalog, shares, pool: ReadPool::new("query") }
+    pub(crate) fn new(
+        limits: SqlLimits,
+        catalog: Arc<CatalogHandle>,
+        shares: Arc<Shares>,
+        large: Arc<LargeChanges>,
+    ) -> Self {
+        SqlReads { limits, catalog, shares, large, pool: ReadPool::new("query") }
     }
 
     /// Answers an SQL query from this node's newest state. Waits for its turn until the deadline.
@@ -53,6 +61,38 @@ impl SqlReads {
         query: &Query,
         deadline: Instant,
     ) -> Result<query_result::Kind, Failure> {
+        if let Some(query::Kind::SqlTryUpgrade(trial)) = &query.kind {
+            let (trial, limits, state, now_ms) =
+                (trial.clone(), self.limits, shard.state().clone(), shard.clock().now().now_ms);
+            let tried =
+                cirrus_machine::threads::spawn_blocking(move || fleet::try_upgrade(&trial, &state, limits, now_ms));
+            return Ok(query_result::Kind::SqlTryUpgrade(Box::new(tried.await.map_err(Failure::internal)??)));
+        }
+        let mut staging = staging_for_reads(&self.catalog, shard, query.consistency());
+        loop {
+            match (self.read(shard, query, staging, deadline).await, &query.kind) {
+                (Err(failure), Some(query::Kind::SqlQuery(request)))
+                    if Staging::needed_after(&failure) == Staging::Upgrade =>
+                {
+                    let id = database_id(named_database(request.database.as_ref())?);
+                    let upgrade = self.large.upgrade_for_reader(shard.id(), &id);
+                    let late = |_| Failure::new(Reason::DatabaseBusy, "the database is being upgraded");
+                    if !tokio::time::timeout_at(deadline, upgrade).await.map_err(late)?? {
+                        staging = Staging::Nothing;
+                    }
+                }
+                (outcome, _) => return outcome,
+            }
+        }
+    }
+
+    async fn read(
+        &self,
+        shard: &Shard,
+        query: &Query,
+        staging: Staging,
+        deadline: Instant,
+    ) -> Result<query_result::Kind, Failure> {
         let (catalog, clock) = (self.catalog.clone(), shard.clock().clone());
         let (limits, shares) = (self.limits, self.shares.clone());
         let make = || Ok(Reader { databases: Databases::new(limits)?, meters: SqlMeters::new(Owner::Queries) });
@@ -63,12 +103,23 @@ impl SqlReads {
             let query = query.kind.as_ref().ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?;
             let (kind, sizes) = kind_and_sizes(query);
             let began = Instant::now();
-            let outcome = shares.measure(claim, || answer(&mut reader.databases, (&catalog, &clock), view, query));
+            let outcome =
+                shares.measure(claim, || answer(&mut reader.databases, (&catalog, &clock, staging), view, query));
             reader.meters.record(kind, began.elapsed(), &outcome, 0, sizes);
             reader.meters.follow(&reader.databases);
             outcome
         };
         self.pool.run(shard, user, deadline, make, read).await
+    }
+}
+
+/// The leader stores an upgrade, so that not every query repeats it. A stale read must not need a quorum.
+pub(super) fn staging_for_reads(catalog: &CatalogHandle, shard: &Shard, consistency: ReadConsistency) -> Staging {
+    if consistency != ReadConsistency::Stale && shard.leads() && catalog.feature_level() >= feature_level::TRANSACTIONS
+    {
+        Staging::Upgrade
+    } else {
+        Staging::Nothing
     }
 }
 
@@ -103,13 +154,14 @@ fn kind_and_sizes(query: &query::Kind) -> (RequestKind, Sizes<'_>) {
             (RequestKind::Query, Sizes::of(request.database.as_ref(), &request.statements))
         }
         query::Kind::SqlDescribe(request) => (RequestKind::Describe, Sizes::of(request.database.as_ref(), &[])),
+        query::Kind::SqlQueryAll(_) => (RequestKind::Fleet, Sizes::default()),
         _ => (RequestKind::List, Sizes::default()),
     }
 }
 
 fn answer(
     databases: &mut Databases,
-    (catalog, clock): (&CatalogHandle, &ShardClock),
+    (catalog, clock, staging): (&CatalogHandle, &ShardClock, Staging),
     view: &dyn View,
     query: &query::Kind,
 ) -> Result<query_result::Kind, Failure> {
@@ -119,7 +171,7 @@ fn answer(
             let statements = statements(&request.statements, false)?;
             let head = clock.head_now(view)?;
             let schema = catalog.schema(&id.dbname, head.catalog_index, CATALOG_WAIT, databases.limits())?;
-            let request = Request { schema: schema.as_deref(), ..Request::new(&id, &statements) };
+            let request = Request { schema: schema.as_deref(), staging, ..Request::new(&id, &statements) };
             let found = databases.query(view, head.clock_ms, request)?;
             Ok(query_result::Kind::SqlQuery(SqlQueryResponse { results: results(found) }))
         }
@@ -128,7 +180,12 @@ fn answer(
             Ok(query_result::Kind::SqlDescribe(description_message(databases.describe(view, &id)?)))
         }
         query::Kind::SqlList(request) => Ok(query_result::Kind::SqlList(list(view, request, databases.limits())?)),
+        query::Kind::SqlQueryAll(page) => {
+            fleet::query_page(page, view, &clock.head_now(view)?, catalog, *databases.limits())
+                .map(query_result::Kind::SqlQueryAll)
+        }
         query::Kind::Get(_)
+        | query::Kind::SqlTryUpgrade(_)
         | query::Kind::Scan(_)
         | query::Kind::ListLibraries(_)
         | query::Kind::GetLibrary(_)

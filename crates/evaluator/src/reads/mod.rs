@@ -9,7 +9,7 @@
 
 mod calls;
 mod databases;
-mod pool;
+mod fleet;
 mod query;
 mod streams;
 mod timed;
@@ -17,7 +17,6 @@ mod timed;
 pub(crate) use self::calls::ReadCalls;
 pub(crate) use self::databases::SqlReads;
 pub use self::databases::{check_user, export_database};
-pub(crate) use self::pool::ReadPool;
 pub(crate) use self::query::Reader;
 pub use self::query::await_consistency;
 pub(crate) use self::streams::stream_query;

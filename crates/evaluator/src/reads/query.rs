@@ -18,9 +18,9 @@ use tokio::time::Instant;
 
 use super::calls::ReadCalls;
 use super::databases::SqlReads;
-use super::pool::ReadPool;
 use super::timed::{ReadTime, Timed};
 use crate::catalog::{CATALOG_SHARD, Committed, libraries, schedules, schemas};
+use crate::pool::ReadPool;
 use crate::rights::Rights;
 use crate::shares::{Claim, Shares};
 
@@ -201,7 +201,7 @@ fn read(
         Some(Kind::Timers(request)) => query_result::Kind::Timers(cirrus_engine::timers::list(view, request)?),
         Some(Kind::SqlGetSchema(request)) if shard_id == CATALOG_SHARD => {
             let schema = schemas::required(&Committed(view), &request.dbname)?;
-            query_result::Kind::SqlGetSchema(SqlGetSchemaResponse { schema: Some(schema) })
+            query_result::Kind::SqlGetSchema(Box::new(SqlGetSchemaResponse { schema: Some(schema) }))
         }
         Some(Kind::SqlListSchemas(_)) if shard_id == CATALOG_SHARD => {
             let (schemas, range) = (schemas::all(&Committed(view))?, schemas::sphivedb_settings(&Committed(view))?);
@@ -217,6 +217,8 @@ fn read(
             | Kind::SqlQuery(_)
             | Kind::SqlDescribe(_)
             | Kind::SqlList(_)
+            | Kind::SqlQueryAll(_)
+            | Kind::SqlTryUpgrade(_)
             | Kind::ListLibraries(_)
             | Kind::GetLibrary(_)
             | Kind::ListLibraryVersions(_)

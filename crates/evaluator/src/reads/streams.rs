@@ -1,17 +1,19 @@
 //! Streams the results of queries.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use cirrus_engine::named_database;
 use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlQueryStreamRequest, SqlQueryStreamResponse, SqlRow};
 use cirrus_replication::{Shard, SnapshotView};
-use cirrus_sql::{Databases, Part, Request};
+use cirrus_sql::{Databases, Part, Request, Staging};
 use prost::Message as _;
 
-use super::databases::check_user;
+use super::databases::{check_user, staging_for_reads};
 use crate::catalog::{CATALOG_WAIT, CatalogHandle};
+use crate::copies::LargeChanges;
 use crate::databases::messages::{column_message, database_id, row_message, statements};
 use crate::databases::metrics::{Owner, RequestKind, Sizes, SqlMeters};
 
@@ -23,9 +25,30 @@ const ROWS_BYTES: usize = 256 * 1024;
 /// # Errors
 /// The query's own errors, possibly after some parts were visited.
 pub(crate) fn stream_query(
-    (catalog, limits): (&CatalogHandle, &SqlLimits),
+    (catalog, limits, large): (&CatalogHandle, &SqlLimits, &Arc<LargeChanges>),
     shard: &Shard,
     request: &SqlQueryStreamRequest,
+    visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
+) -> Result<(), Failure> {
+    let id = database_id(named_database(request.database.as_ref())?);
+    let outcome =
+        stream_once(catalog, limits, shard, request, staging_for_reads(catalog, shard, request.consistency()), visit);
+    if !outcome.as_ref().is_err_and(|failure| Staging::needed_after(failure) == Staging::Upgrade) {
+        return outcome;
+    }
+    // A simulation has only one thread, which must not block.
+    if !cirrus_machine::threads::are_simulated() {
+        tokio::runtime::Handle::current().block_on(large.upgrade_for_reader(shard.id(), &id))?;
+    }
+    stream_once(catalog, limits, shard, request, Staging::Nothing, visit)
+}
+
+fn stream_once(
+    catalog: &CatalogHandle,
+    limits: &SqlLimits,
+    shard: &Shard,
+    request: &SqlQueryStreamRequest,
+    staging: Staging,
     visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
 ) -> Result<(), Failure> {
     let id = database_id(named_database(request.database.as_ref())?);
@@ -36,7 +59,7 @@ pub(crate) fn stream_query(
     let head = shard.clock().head_now(&view)?;
     let schema = catalog.schema(&id.dbname, head.catalog_index, CATALOG_WAIT, limits)?;
     let sizes = Sizes::of(request.database.as_ref(), &request.statements);
-    let request = Request { schema: schema.as_deref(), ..Request::new(&id, &statements) };
+    let request = Request { schema: schema.as_deref(), staging, ..Request::new(&id, &statements) };
     let mut messages = Messages { visit, next: SqlQueryStreamResponse::default(), bytes: 0 };
     // Do not use the pool, since a stream lasts as long as its client wants, and would keep short queries waiting.
     let mut databases = Databases::new(*limits)?;

@@ -302,6 +302,17 @@ impl Shares {
         debtor.map_or(Ok(()), |(kind, id, _)| Err(self.refuse(claim, kind, id)))
     }
 
+    /// Waits until a tenant has no debt, without taking a place in its queue.
+    pub(crate) async fn await_credit(&self, claim: Claim<'_>, deadline: Instant) -> Result<(), Failure> {
+        let debt = debt(&self.ledgers.lock(), self.ids(claim), Instant::now()).filter(|_| self.is_fair);
+        let Some((kind, id, pause)) = debt else { return Ok(()) };
+        if Instant::now() + pause + REFUSAL_MARGIN >= deadline {
+            return Err(self.refuse(claim, kind, id));
+        }
+        tokio::time::sleep(pause).await;
+        Ok(())
+    }
+
     /// Runs users' code on this thread, and charges its processor time.
     pub fn measure<T>(&self, claim: Claim<'_>, work: impl FnOnce() -> T) -> T {
         let (began, cpu_before) = (Instant::now(), cirrus_machine::threads::cpu_time());

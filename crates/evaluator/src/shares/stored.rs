@@ -3,7 +3,7 @@
 //! No replica stores these sums, since every write would have to read the old value. The leader measures them now and then, and adds what
 //! users with a quota write in between. A new leader knows nothing until it has measured, so a user can exceed a quota by a little.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -15,7 +15,9 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
 use parking_lot::Mutex;
 
+use cirrus_engine::tables::database_keys::{UNUSED_SETS, database_of_entry, page_prefix, set_of_record};
 use cirrus_engine::tables::{self, owner_of};
+use cirrus_proto::internal::v1::Table;
 
 /// Maximum number of users whose sums are kept for one shard. Above it, the smaller half is dropped.
 const USERS_MAX: usize = 100_000;
@@ -49,6 +51,15 @@ impl StoredBytes {
         let snapshot = pinned.snapshot();
         let cipher = shard.state().cipher();
         let sealer = cipher.and_then(|cipher| cipher.sealer());
+        // Pages that are being staged, or that wait for their deletion, must not take a user above its quota.
+        let mut unused = HashSet::new();
+        let mut note_set = |key: &[u8], _: &[u8]| {
+            unused.extend(set_of_record(key).map(|(id, set)| page_prefix(&id, set)));
+            ControlFlow::Continue(())
+        };
+        snapshot
+            .scan(Table::Sql, &[UNUSED_SETS], Some(&[UNUSED_SETS + 1]), &mut note_set)
+            .map_err(Failure::internal)?;
         for table in tables::with_user_data() {
             // An erasure that was interrupted leaves entries behind, which the name's next holder can neither see nor delete.
             let is_erased = |user: &[u8], key: &[u8], stored: &[u8]| {
@@ -56,7 +67,11 @@ impl StoredBytes {
                     && cipher.is_some_and(|cipher| matches!(cipher.open(table, key, stored), Ok(None)))
             };
             let mut visit = |key: &[u8], stored: &[u8]| {
-                if let Some(user) = owner_of(table, key, true).filter(|user| !is_erased(user, key, stored)) {
+                let is_unused = table == Table::Sql
+                    && key.split_last_chunk::<4>().is_some_and(|(prefix, _)| unused.contains(prefix));
+                if let Some(user) =
+                    owner_of(table, key, true).filter(|user| !is_unused && !is_erased(user, key, stored))
+                {
                     add(&mut sums, &user, (key.len() + plain_bytes(stored)) as i64);
                 }
                 ControlFlow::Continue(())
@@ -150,11 +165,22 @@ fn changes(
             let Some(user) = owner_of(table, key, true) else { continue };
             let Some(quota) = policy.quota(&user).filter(|quota| quota.stored_bytes > 0) else { continue };
             let size = |stored: Option<&Bytes>| stored.map_or(0, |stored| (key.len() + stored.len()) as i64);
-            let growth = size(stored) - size(transaction.read_before(table, key)?.as_ref());
+            let before = transaction.read_before(table, key)?;
+            let switched = if table == Table::Sql { growth_by_switch(key, before.as_ref(), stored)? } else { None };
+            let growth = switched.unwrap_or(size(stored) - size(before.as_ref()));
             let stored_elsewhere = transaction.remote_stored_bytes(table, key, &user);
             let unchanged = Change { limit: quota.stored_bytes, growth: 0, stored_elsewhere };
             changes.entry(user.into_owned()).or_insert(unchanged).growth += growth;
         }
     }
     Ok(changes)
+}
+
+/// If a database's entry switches to staged pages, returns by how many bytes the database grows.
+fn growth_by_switch(key: &[u8], before: Option<&Bytes>, after: Option<&Bytes>) -> Result<Option<i64>, Failure> {
+    let Some(after) = after.filter(|_| database_of_entry(key).is_some()) else { return Ok(None) };
+    let entries = [cirrus_sql::decode_entry(before.map_or(&[], |stored| stored))?, cirrus_sql::decode_entry(after)?];
+    let [before, after] =
+        entries.each_ref().map(|entry| entry.stored_bytes as i64 + i64::from(entry.page_count) * key.len() as i64);
+    Ok((entries[0].page_set != entries[1].page_set).then_some(after - before))
 }

@@ -14,8 +14,9 @@ use cirrus_proto::{Failure, Reason};
 
 use crate::transactions::ledger::Ledger;
 
-/// Maximum size of an excerpt, in bytes. Each pair counts as its own size plus `PAIR_BYTES`.
-const BYTES_MAX: usize = 256 << 20;
+/// An excerpt may hold this many of the largest databases, since a large change leaves a second set of pages for a while.
+const DATABASES_MAX: usize = 8;
+const BYTES_MIN: usize = 256 << 20;
 const PAIR_BYTES: usize = 128;
 
 /// The data of some owners, each at its own moment. An owner is the routing key of keys, and the user of databases.
@@ -126,7 +127,7 @@ impl Excerpt {
         effects: &[Effect],
         command: Option<&LoggedCommand<'_>>,
         cursor: &LogCursor,
-        keys: &Keys,
+        (keys, limits): (&Keys, &cirrus_proto::limits::SqlLimits),
     ) -> Result<(), Failure> {
         let record = command.map(|command| command.record).filter(|record| record.cause() == Cause::Restore);
         self.published.extend(
@@ -144,7 +145,12 @@ impl Excerpt {
                 && cursor.follows(owner.slot)
                 && command.is_none_or(|command| owner.moment.includes(command))
             {
-                keep(&mut owner.data, &*keys.open_effect(effect)?, &mut self.bytes, BYTES_MAX)?;
+                keep(
+                    &mut owner.data,
+                    &*keys.open_effect(effect)?,
+                    &mut self.bytes,
+                    BYTES_MIN.max(DATABASES_MAX * limits.database_bytes),
+                )?;
             }
         }
         Ok(())

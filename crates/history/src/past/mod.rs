@@ -136,7 +136,7 @@ impl Past {
                 let pairs = if is_needed { archive.read_chunk(&base, chunk).await? } else { continue };
                 ledger.apply(&pairs)?;
                 for pairs in pairs.chunks(PAIRS_PER_YIELD) {
-                    excerpt.apply(pairs, None, &start, &self.keys)?;
+                    excerpt.apply(pairs, None, &start, (&self.keys, self.cluster.sql_limits()))?;
                     tokio::task::yield_now().await;
                 }
             }
@@ -166,7 +166,7 @@ impl Past {
                     ));
                 }
                 let page = answer.page.unwrap_or_default();
-                excerpt.apply(&page.pairs, None, &start, &self.keys)?;
+                excerpt.apply(&page.pairs, None, &start, (&self.keys, self.cluster.sql_limits()))?;
                 next_key = page.next_key;
             }
         }
@@ -221,7 +221,12 @@ impl Past {
                             break 'shard;
                         }
                         ledger.apply(command.effects)?;
-                        excerpt.apply(command.effects, Some(&command), &cursor, &self.keys)?;
+                        excerpt.apply(
+                            command.effects,
+                            Some(&command),
+                            &cursor,
+                            (&self.keys, self.cluster.sql_limits()),
+                        )?;
                     }
                     cursors.extend(cursor.pass(entry).map(|child| (child, ledger.clone())));
                 }
