@@ -39,6 +39,7 @@ mod placement;
 mod planning;
 mod recovery;
 mod replicas;
+mod rollouts;
 mod routing;
 mod status;
 mod tasks;
@@ -77,6 +78,8 @@ pub use replicas::reader::{REQUEST_TIMEOUT, ReplicaReader, check_cursor, read_pa
 pub use replicas::removal::ReplicaRemoval;
 pub use replicas::split_reasons::SplitReasons;
 pub use replicas::trends::Trends;
+pub use rollouts::Rollouts;
+pub use rollouts::runner::RolloutRunner;
 pub use routing::{Queued, Route, Routed, Router, unexpected};
 pub use status::metrics::StatusMetrics;
 pub use status::survey::{Survey, Surveyor};

@@ -6,6 +6,8 @@ use crate::settings::Settings;
 /// Each read of the past may hold hundreds of megabytes in memory.
 const READS_OF_THE_PAST_MAX: usize = 4;
 const MIGRATIONS_MAX: usize = 8;
+/// Each of them makes all nodes work, and may hold a database of results in memory.
+const FLEET_QUERIES_MAX: usize = 8;
 const AUDIT_SUBSCRIBERS_MAX: usize = 16;
 /// Each of them makes all nodes work.
 const READS_OF_METRICS_MAX: usize = 16;
@@ -19,6 +21,7 @@ pub(crate) struct Capacity {
     pub(crate) exports: Admission,
     pub(crate) query_streams: Admission,
     pub(crate) migrations: Admission,
+    pub(crate) fleet_queries: Admission,
     pub(crate) past: Admission,
     pub(crate) restores: Admission,
     pub(crate) verifications: Admission,
@@ -43,6 +46,7 @@ impl Capacity {
             exports: Admission::new("exports", settings.exports),
             query_streams: Admission::new("query streams", settings.query_streams),
             migrations: Admission::new("migrations", MIGRATIONS_MAX),
+            fleet_queries: Admission::new("queries over all users", FLEET_QUERIES_MAX),
             past: Admission::new("reads of the past", READS_OF_THE_PAST_MAX),
             restores: Admission::new("restores", 1),
             // More would not be faster, because a node hashes only one replica at a time.

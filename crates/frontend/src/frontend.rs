@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_access::baton::BatonKeys;
 use cirrus_cluster::Routed;
 use cirrus_machine::threads;
 use cirrus_node::ClusterNode;
@@ -216,6 +217,18 @@ impl Frontend {
             })?;
         let meter = Meter::new(self.node.evaluators(), &client.caller, user);
         threads::spawn_blocking(move || (meter.measure(convert), Some(permit))).await.map_err(Failure::internal)
+    }
+
+    /// Returns the keys for a client's batons for a resource. They are the same on all nodes.
+    ///
+    /// # Errors
+    /// NOT_READY; those of a change to the catalog, if the cluster has never signed anything.
+    pub async fn baton_keys(&self, client: &Authenticated, resource: &[u8]) -> Result<BatonKeys, Failure> {
+        let (security, deadline) = (self.node.security(), tokio::time::Instant::now() + self.deadlines.default);
+        let (key, previous) =
+            (security.access().signing_key(deadline).await?, security.records().secrets()?.previous_token_key);
+        let scope = [&cirrus_access::sha256(resource), client.caller.label().as_bytes()].concat();
+        Ok(BatonKeys::new([&key, &previous], &scope))
     }
 
     /// Checks that a request which names a cluster's id is meant for this cluster.

@@ -54,6 +54,7 @@ pub mod trace;
 
 pub use admission::{Admission, Permit, Share};
 pub use authentication::{Authenticated, Credentials, Peer};
+pub use cirrus_access::baton::BatonKeys;
 pub use cirrus_cluster::Routed;
 pub use context::{Deadlines, RequestHead};
 pub use forwarder::{BrokenStream, Forwarder, Opening, PeerMessages};

@@ -6,8 +6,9 @@ use std::time::Duration;
 use cirrus_cluster::{
     Calls, CatalogWatcher, ClusterView, Databases, Definitions, ExpirySweep, ForwardedCommands, HealthSource,
     LayoutEditor, LeftoverSweep, LocalStatus, Membership, PeerClient, Placement, Planner, Reconciler, Reconciliation,
-    Recovery, RecoveryPeers, Registrar, ReplicaCreator, ReplicaReader, ReplicaRemoval, RestoreLock, Router,
-    ScheduleRunner, SplitReasons, StatusMetrics, Surveyor, Tasks, TimerRunner, Timers, Trends, Verifier,
+    Recovery, RecoveryPeers, Registrar, ReplicaCreator, ReplicaReader, ReplicaRemoval, RestoreLock, RolloutRunner,
+    Rollouts, Router, ScheduleRunner, SplitReasons, StatusMetrics, Surveyor, Tasks, TimerRunner, Timers, Trends,
+    Verifier,
 };
 use cirrus_evaluator::Evaluators;
 use cirrus_history::{Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, TornSearch, UserRestore};
@@ -29,6 +30,7 @@ pub struct ClusterNode {
     reader: Arc<ReplicaReader>,
     databases: Arc<Databases>,
     definitions: Arc<Definitions>,
+    rollouts: Arc<Rollouts>,
     calls: Arc<Calls>,
     timers: Arc<Timers>,
     status: Arc<LocalStatus>,
@@ -73,6 +75,7 @@ impl ClusterNode {
         let reader = ReplicaReader::new(&cluster, &router, &replication, &peers);
         let databases = Databases::new(&cluster, &router);
         let definitions = Definitions::new(&cluster, &router, &evaluators, &databases);
+        let rollouts = Rollouts::new(&cluster, &router, &databases, &definitions);
         let calls = Calls::new(&cluster, &router, &evaluators, &peers);
         let timers = Timers::new(&cluster, &router);
         let serving = Tasks::default();
@@ -131,6 +134,7 @@ impl ClusterNode {
         tasks.start(Resolver::new(&router, &replication));
         tasks.start(StatusMetrics::new(&cluster, &router, &replication));
         tasks.start(ScheduleRunner::new(&cluster, &router, &replication));
+        tasks.start(RolloutRunner::new(&router, &databases, &replication));
         tasks.start(TimerRunner::new(&cluster, &router, &replication));
         tasks.start(BackupSupervisor::new(&cluster, &router, &reader, &archivers, &backups));
         tasks.spawn("cleaning up after calls and queries", evaluators.clone().evict_periodically());
@@ -142,6 +146,7 @@ impl ClusterNode {
             reader,
             databases,
             definitions,
+            rollouts,
             calls,
             timers,
             status,
@@ -227,6 +232,12 @@ impl ClusterNode {
     #[inline]
     pub fn definitions(&self) -> &Arc<Definitions> {
         &self.definitions
+    }
+
+    /// Returns the part that tries schemas and changes their rollouts.
+    #[inline]
+    pub fn rollouts(&self) -> &Arc<Rollouts> {
+        &self.rollouts
     }
 
     /// Returns the part that lists and kills calls, and streams their logs.

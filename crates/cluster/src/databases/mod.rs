@@ -24,6 +24,9 @@ use crate::view::ClusterView;
 /// commands.
 const IMPORT_PART_BYTES: usize = 512 * 1024;
 
+/// How long to wait for an upgrade. A large one goes on afterwards.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Time limit for undoing a failed import.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -37,6 +40,26 @@ impl Databases {
     /// Creates it from the parts that it uses.
     pub fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>) -> Arc<Self> {
         Arc::new(Databases { cluster: cluster.clone(), router: router.clone() })
+    }
+
+    /// Upgrades a database, unless it has its schema's version by now.
+    pub(crate) async fn upgrade(&self, database: SqlDatabase, is_rollout: bool) -> Result<(), Failure> {
+        let shard_id = self.router.shard_of_user(&database.user)?;
+        let upgrade = Kind::SqlUpgrade(pb::SqlUpgrade { database: Some(database), is_rollout });
+        match self
+            .router
+            .command(shard_id, Command::own(upgrade), Instant::now() + UPGRADE_TIMEOUT, true)
+            .await?
+            .value
+            .reply
+            .kind
+        {
+            Some(reply::Kind::SqlUpgrade(_)) => Ok(()),
+            Some(reply::Kind::Failure(failure)) => {
+                Err(Failure::new(Reason::parse(&failure.reason).unwrap_or(Reason::Internal), failure.message))
+            }
+            other => Err(unexpected(other)),
+        }
     }
 
     /// Removes a database. If it is too large for one command, further commands remove the rest.

@@ -7,11 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_evaluator::catalog::offers_dbfile;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{self as pb, Command, query, query_result, reply};
+use cirrus_proto::internal::v1::{self as pb, query, query_result, reply};
 use cirrus_proto::v1::{
-    SqlDatabase, SqlDatabaseInfo, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest, SqlListSchemasRequest,
+    SqlDatabaseInfo, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest, SqlListSchemasRequest,
     SqlListSchemasResponse, SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest,
-    SqlPutSphivedbSettingsResponse, SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlVersionCount,
+    SqlPutSphivedbSettingsResponse, SqlRollout, SqlRolloutState, SqlSchemaStatusRequest, SqlSchemaStatusResponse,
+    SqlVersionCount,
 };
 use cirrus_proto::{Failure, Principal, Reason};
 use futures::future::BoxFuture;
@@ -23,7 +24,7 @@ use crate::routing::unexpected;
 /// Maximum number of failures that a schema's status lists.
 const FAILURES_TOLD: usize = 100;
 
-/// Time limit for one step of a migration: listing a page of databases, or upgrading one database.
+/// Time limit for listing a page of databases.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Progress of a migration, which examines all databases of a dbname and upgrades the outdated ones.
@@ -47,6 +48,10 @@ impl Definitions {
         request: SqlPutSchemaRequest,
         deadline: Instant,
     ) -> Result<SqlPutSchemaResponse, Failure> {
+        // A catalog's leader of version 0.2 would ignore these.
+        if request.foreign_keys == Some(true) || request.rollout.is_some() || request.ddl.trim().is_empty() {
+            self.cluster.check_feature_level(cirrus_proto::feature_level::TRANSACTIONS)?;
+        }
         match self.router.change_and_fence(Kind::SqlPutSchema(request), deadline).await? {
             Some(reply::Kind::SqlPutSchema(response)) => Ok(response),
             other => Err(unexpected(other)),
@@ -63,7 +68,7 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<SqlGetSchemaResponse, Failure> {
         match self.router.ask_catalog(query::Kind::SqlGetSchema(request), deadline).await? {
-            Some(query_result::Kind::SqlGetSchema(response)) => Ok(response),
+            Some(query_result::Kind::SqlGetSchema(response)) => Ok(*response),
             other => Err(unexpected(other)),
         }
     }
@@ -96,7 +101,11 @@ impl Definitions {
         let schema = self.get_schema(SqlGetSchemaRequest { dbname: dbname.clone() }, deadline).await?;
         let current_version = schema.schema.map_or(0, |schema| schema.version);
         let mut versions: BTreeMap<u64, u64> = BTreeMap::new();
-        let mut status = SqlSchemaStatusResponse { current_version, ..Default::default() };
+        let mut status = SqlSchemaStatusResponse {
+            current_version,
+            rollout: self.rollout(&dbname, deadline).await?,
+            ..Default::default()
+        };
         let mut page_token = Bytes::new();
         loop {
             let page =
@@ -120,6 +129,11 @@ impl Definitions {
         Ok(status)
     }
 
+    async fn rollout(&self, dbname: &str, deadline: Instant) -> Result<Option<SqlRollout>, Failure> {
+        let schemas = self.list_schemas(SqlListSchemasRequest {}, deadline).await?.schemas;
+        Ok(schemas.into_iter().find(|schema| schema.dbname == dbname).and_then(|schema| schema.rollout))
+    }
+
     /// Upgrades the outdated databases of a dbname to its schema's version, at most `databases_per_second`. Calls `progress` at least once
     /// per page, and stops if it returns false.
     ///
@@ -135,6 +149,12 @@ impl Definitions {
         let bound = || Instant::now() + STEP_TIMEOUT;
         let schema = self.get_schema(SqlGetSchemaRequest { dbname: dbname.to_owned() }, bound()).await?;
         let current_version = schema.schema.map_or(0, |schema| schema.version);
+        if self.rollout(dbname, bound()).await?.is_some_and(|rollout| rollout.state() != SqlRolloutState::Done) {
+            return Err(Failure::new(
+                Reason::ChangeRefused,
+                "the schema has an unfinished rollout: resume or finish that",
+            ));
+        }
         let mut ticks = tokio::time::interval(Duration::from_secs(1) / databases_per_second.max(1));
         // After a long upgrade, do not catch up on missed ticks, since the rate is an upper limit.
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -148,9 +168,8 @@ impl Definitions {
                 made.examined += 1;
                 let Some(database) = database.filter(|_| schema_version < current_version) else { continue };
                 ticks.tick().await;
-                match self.upgrade_database(database, bound()).await {
-                    Ok(true) => made.upgraded += 1,
-                    Ok(false) => {}
+                match self.databases.upgrade(database, false).await {
+                    Ok(()) => made.upgraded += 1,
                     // The database was removed in the meantime, or is being imported. In the latter case, the first request after the
                     // import upgrades it.
                     Err(failure) if matches!(failure.reason, Reason::DatabaseNotFound | Reason::DatabaseBusy) => {}
@@ -170,20 +189,6 @@ impl Definitions {
             if page_token.is_empty() || !progress(made).await {
                 return Ok(made);
             }
-        }
-    }
-
-    async fn upgrade_database(&self, database: SqlDatabase, deadline: Instant) -> Result<bool, Failure> {
-        let shard_id = self.router.shard_of_user(&database.user)?;
-        let upgrade = Kind::SqlUpgrade(pb::SqlUpgrade { database: Some(database) });
-        let routed = self.router.command(shard_id, Command::own(upgrade), deadline, true).await?;
-        match routed.value.reply.kind {
-            Some(reply::Kind::SqlUpgrade(outcome)) => Ok(outcome.upgraded),
-            Some(reply::Kind::Failure(failure)) => {
-                let reason = Reason::parse(&failure.reason).unwrap_or(Reason::Internal);
-                Err(Failure::new(reason, failure.message))
-            }
-            other => Err(unexpected(other)),
         }
     }
 
@@ -225,6 +230,6 @@ impl Definitions {
     }
 }
 
-fn of_dbname(dbname: &str, page_token: Bytes) -> SqlListRequest {
+pub(crate) fn of_dbname(dbname: &str, page_token: Bytes) -> SqlListRequest {
     SqlListRequest { dbname: Some(dbname.to_owned()), page_token, ..Default::default() }
 }

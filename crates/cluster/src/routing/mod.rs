@@ -19,12 +19,13 @@ use std::time::Duration;
 use cirrus_engine::{slots_of_command, slots_of_query};
 use cirrus_evaluator::{Claim, Evaluators, Running};
 use cirrus_proto::internal::v1::{
-    Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, ReadCall, command, execute_request,
+    Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, ReadCall, Reply, command, execute_request,
     execute_response, query, query_result, reply,
 };
 use cirrus_proto::v1::ReadConsistency;
 use cirrus_proto::{CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Reason, ShardMap, feature_level};
 use cirrus_replication::{Executed, Node, Recipient, Replication, Shard, Submitted};
+use cirrus_sql::Staging;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
@@ -171,7 +172,7 @@ impl Router {
     /// On the leader: checks that the command may run, waits for its caller's share, and passes it to the shard.
     async fn admit_and_execute(
         &self,
-        shard: &Shard,
+        shard: &Arc<Shard>,
         command: Arc<Command>,
         deadline: Instant,
     ) -> Result<Routed<Executed>, Failure> {
@@ -180,13 +181,35 @@ impl Router {
         self.evaluators.entry_applied(&command, deadline).await?;
         let (shares, policy) = (self.evaluators.shares(), self.evaluators.rights().policy());
         let _running = match &command.kind {
+            Some(command::Kind::SqlRun(_)) => return Box::pin(self.run_on_copy(shard, &command, deadline)).await,
             // An import that has begun must end before its deadline. Its sender pays afterwards.
             Some(command::Kind::SqlImport(part)) if part.first_page > 1 => None,
             // It has had its turn as a query. The debt from that run must not keep it from ever finishing.
             Some(command::Kind::ReadCall(_)) => None,
             _ => Some(shares.enter(Claim::of_command(&command), &policy, deadline).await?),
         };
-        Ok(Routed { value: shard.execute(command, deadline).await?, leader_address: None })
+        match shard.execute(command.clone(), deadline).await {
+            Err(failure) if Staging::needed_after(&failure) == Staging::Request => {
+                Box::pin(self.run_on_copy(shard, &command, deadline)).await
+            }
+            outcome => outcome.map(Routed::anywhere),
+        }
+    }
+
+    /// On the leader: runs SQL on a private copy of its database.
+    async fn run_on_copy(
+        &self,
+        shard: &Arc<Shard>,
+        command: &Command,
+        deadline: Instant,
+    ) -> Result<Routed<Executed>, Failure> {
+        let kind = match &command.kind {
+            Some(command::Kind::SqlRun(request)) => reply::Kind::SqlRun(Box::new(
+                self.evaluators.sql_connections().run(shard, command, request, deadline).await?,
+            )),
+            _ => self.evaluators.large_changes().execute(shard, command, deadline).await?,
+        };
+        Ok(Routed::anywhere(Executed { reply: Reply { kind: Some(kind) }, applied_index: 0 }))
     }
 
     async fn forward_command(

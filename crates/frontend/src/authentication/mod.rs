@@ -209,7 +209,8 @@ impl Authenticator {
     /// Returns `None` if a password must be verified.
     fn identify(&self, shown: &impl Credentials) -> Result<Option<Caller>, Failure> {
         self.check_transport(shown)?;
-        if let Some(header) = shown.authorization() {
+        // Without a token, libSQL's driver for Python still sends the header.
+        if let Some(header) = shown.authorization().filter(|header| header.trim_ascii() != b"Bearer") {
             return self.identify_by_header(header);
         }
         let node_id = match self.holder(shown)? {

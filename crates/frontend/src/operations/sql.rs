@@ -1,11 +1,14 @@
 //! SQLite databases and their schemas.
 
+use std::time::Duration;
+
 use cirrus_access::{Action, Resource, needs};
 use cirrus_cluster::Routed;
 use cirrus_evaluator::databases::result_sets;
 use cirrus_proto::internal::v1::{SqlExecute, command, query, query_result, reply};
-use cirrus_proto::{Failure, Principal, Reason, v1};
+use cirrus_proto::{Failure, Principal, Reason, feature_level, v1};
 use cirrus_sql::json_rpc::{Answer, Call, check_offered};
+use tokio::time::Instant;
 
 use super::{Method, Operation};
 use crate::authorization::Need;
@@ -14,7 +17,9 @@ use crate::frontend::Frontend;
 use crate::metering::Meter;
 use crate::observation::MethodMetrics;
 use crate::shards::{Shards, check_consistency};
-use crate::streams::{Messages, import, migration};
+use crate::streams::{Messages, fleet, import, migration};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Stores a file as a new database. The first message names the database, and all carry the file's bytes.
 pub struct Import(pub Messages<v1::SqlImportRequest>);
@@ -31,6 +36,13 @@ operations! {
         };
     "Sql/QueryStream": v1::SqlQueryStreamRequest => stream v1::SqlQueryStreamResponse, Need::Data,
         |front, context, request| front.database_streams.start(context, front.capacity.query_streams.admit(context.share)?, request).await;
+    "Sql/Run": v1::SqlRunRequest => routed v1::SqlRunResponse, Need::Data,
+        |front, context, request| run_on_connection(front, context, request).await;
+    "Sql/QueryAll": v1::SqlQueryAllRequest => stream v1::SqlQueryAllResponse, Need::Data,
+        |front, context, request| {
+            let permit = front.capacity.fleet_queries.admit(context.share)?;
+            fleet::start(front.node.cluster(), &front.shards, &front.stopping, permit, context, request)
+        };
     "Sql/Remove": v1::SqlRemoveRequest => routed v1::SqlRemoveResponse, Need::Data,
         |front, context, request| remove(front, context, request).await;
     "Sql/Describe": v1::SqlDescribeRequest => routed v1::SqlDescribeResponse, Need::Data,
@@ -54,6 +66,13 @@ operations! {
         };
     "Sql/PutSchema": v1::SqlPutSchemaRequest => one v1::SqlPutSchemaResponse, Need::Right(Action::Schema),
         |front, context, request| front.node.definitions().put_schema(request, context.deadline).await;
+    "Sql/TrySchema": v1::SqlTrySchemaRequest => one v1::SqlTrySchemaResponse, Need::Right(Action::Schema),
+        |front, context, request| {
+            let _permit = front.capacity.migrations.admit(context.share)?;
+            front.node.rollouts().try_schema(request, context.long_deadline(&front.shards.deadlines())).await
+        };
+    "Sql/ChangeRollout": v1::SqlChangeRolloutRequest => one v1::SqlChangeRolloutResponse, Need::Right(Action::Schema),
+        |front, context, request| front.node.rollouts().change(request, context.deadline).await;
     "Sql/GetSchema": v1::SqlGetSchemaRequest => one v1::SqlGetSchemaResponse, Need::RightToLook(Action::Schema),
         |front, context, request| front.node.definitions().get_schema(request, context.deadline).await;
     "Sql/ListSchemas": v1::SqlListSchemasRequest => one v1::SqlListSchemasResponse, Need::RightToLook(Action::Schema),
@@ -80,6 +99,35 @@ async fn execute(
 ) -> Result<Routed<v1::SqlExecuteResponse>, Failure> {
     let execute = SqlExecute { request: Some(request), scripts: is_like_sphivedb, types_as_written: is_like_sphivedb };
     answer_of!(reply::Kind::SqlExecute, shards.command(context, command::Kind::SqlExecute(execute)).await?)
+}
+
+/// An ORM does not retry, so this node finds out what has become of a statement whose leader has failed.
+async fn run_on_connection(
+    front: &Frontend,
+    context: &RequestContext,
+    mut request: v1::SqlRunRequest,
+) -> Result<Routed<v1::SqlRunResponse>, Failure> {
+    let cluster = front.node.cluster();
+    cluster.check_feature_level(feature_level::TRANSACTIONS)?;
+    request.request_id.get_or_insert_with(|| {
+        let client_id = rand::random::<[u8; 16]>().to_vec().into();
+        v1::RequestId { client_id, sequence: 1, acknowledged_below: 0, sent_at_ms: cluster.now_ms() }
+    });
+    let (context, mut unknown) =
+        (RequestContext { deadline: context.long_deadline(&front.shards.deadlines()), ..context.clone() }, None);
+    loop {
+        match front.shards.command(&context, command::Kind::SqlRun(Box::new(request.clone()))).await {
+            Ok(routed) => return Ok(answer_of!(reply::Kind::SqlRun, routed)?.map(|response| *response)),
+            Err(failure)
+                if failure.reason == Reason::OutcomeUnknown && Instant::now() + RETRY_PAUSE < context.deadline =>
+            {
+                unknown = Some(failure)
+            }
+            // This only proves that the last attempt had no effect.
+            Err(failure) => return Err(unknown.unwrap_or(failure)),
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
 }
 
 async fn remove(

@@ -2,6 +2,7 @@
 
 pub(crate) mod changes;
 pub(crate) mod databases;
+pub(crate) mod fleet;
 pub(crate) mod import;
 pub(crate) mod logs;
 pub(crate) mod migration;
