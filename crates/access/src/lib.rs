@@ -11,6 +11,7 @@
 //! - No error and no audit event contains a password, a token or a value.
 
 mod audit;
+pub mod baton;
 pub mod changes;
 pub mod jwt;
 pub mod needs;

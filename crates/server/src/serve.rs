@@ -71,7 +71,9 @@ pub async fn run(
     let table = |name, protocol, most| ConnectionTable::new(name, protocol, most, timeouts, Arc::clone(&answers));
     let http_connections = Connections::new(http_listener, table("http", Protocol::Http1, HTTP_CONNECTIONS_MAX));
     let gateway = Arc::new(Gateway::new(HttpHosts::of(&config), HTTP_REQUESTS_MAX));
-    let for_pages = http::api::router(gateway.clone()).merge(grpc::web::router(gateway.clone()));
+    let for_pages = http::api::router(gateway.clone())
+        .merge(grpc::web::router(gateway.clone()))
+        .merge(http::libsql::router(gateway.clone()));
     let for_pages = match &config.http_origins[..] {
         [] => for_pages,
         origins => for_pages.route_layer(http::cors::layer(origins)),
@@ -130,6 +132,7 @@ pub fn http_routes() -> Vec<(&'static str, &'static str)> {
         http::probes::routes().list(),
         console::routes().list(),
         http::api::routes().list(),
+        http::libsql::routes().list(),
         grpc::web::routes().list(),
         sphivedb::routes().list(),
     ]

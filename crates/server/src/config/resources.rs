@@ -39,6 +39,7 @@ pub(super) fn defaults(memory_mib: u64, has_cpu_quota: bool) -> ServerConfig {
         &mut limits.pipeline_bytes,
         &mut limits.watchers,
         &mut sql.open_bytes,
+        &mut sql.transaction_bytes,
         &mut sql.imports,
     ] {
         *size = (*size * memory_mib.min(USUAL_MIB)).div_ceil(USUAL_MIB);

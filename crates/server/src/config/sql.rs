@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct SqlSection {
-    /// Maximum total size of a database's pages, in bytes.
+    /// Maximum total size of a database's pages, in bytes. At most 1 GiB.
     pub database_bytes: usize,
     /// Page size of a new database, in bytes: a power of two from 512 to 65,536.
     pub page_bytes: usize,
@@ -41,6 +41,14 @@ pub struct SqlSection {
     pub open_databases: usize,
     /// Maximum memory for the open databases of each shard, and of each slot for running queries, in bytes.
     pub open_bytes: usize,
+    /// How long a transaction that spans requests may go without one, in milliseconds.
+    pub transaction_idle_ms: u64,
+    /// How long such a transaction may last, in milliseconds.
+    pub transaction_ms: u64,
+    /// Maximum number of such transactions on a node, open or waiting. One user may have a sixteenth of them.
+    pub transactions: usize,
+    /// Maximum memory of all these transactions, in bytes. One user may have a quarter of it, or what the largest change needs.
+    pub transaction_bytes: usize,
     /// Maximum number of concurrent imports on the node. Each holds its file in memory.
     pub imports: usize,
     /// Maximum number of concurrent exports on the node.
@@ -73,6 +81,10 @@ impl SqlSection {
             list_databases: self.list_databases,
             open_databases: self.open_databases,
             open_bytes: self.open_bytes,
+            transaction_idle_ms: self.transaction_idle_ms,
+            transaction_ms: self.transaction_ms,
+            transactions: self.transactions,
+            transaction_bytes: self.transaction_bytes,
         }
     }
 }
@@ -97,6 +109,10 @@ impl Default for SqlSection {
             list_databases: limits.list_databases,
             open_databases: limits.open_databases,
             open_bytes: limits.open_bytes,
+            transaction_idle_ms: limits.transaction_idle_ms,
+            transaction_ms: limits.transaction_ms,
+            transactions: limits.transactions,
+            transaction_bytes: limits.transaction_bytes,
             imports: 4,
             exports: 16,
             query_streams: 64,

@@ -258,6 +258,8 @@ fn sql(config: &ServerConfig) -> Result<(), ConfigError> {
         "sql.page_bytes",
         format!("{page_bytes} is not a power of two from 512 to 65536"),
     )?;
+    let (database_bytes, most) = (config.sql.database_bytes, cirrus_proto::limits::SqlLimits::DATABASE_BYTES_MAX);
+    require(database_bytes <= most, "sql.database_bytes", format!("{database_bytes} is above {most}"))?;
     let (streams, most) = (config.sql.query_streams, SQL_QUERY_STREAMS_MAX);
     require(streams <= most, "sql.query_streams", format!("{streams} is above {most}"))?;
     let (reply_bytes, most) = (config.sql.reply_bytes, MESSAGE_BYTES_MAX / 2);

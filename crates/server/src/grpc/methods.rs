@@ -63,7 +63,7 @@ pub(super) fn all() -> HashMap<String, Method> {
             DeleteScheduleRequest, ListTimersRequest, ChangeTimersRequest, LintLibraryRequest, TestLibraryRequest,
             SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlDescribeRequest, SqlListRequest,
             SqlPutSchemaRequest, SqlGetSchemaRequest, SqlListSchemasRequest, SqlSchemaStatusRequest,
-            SqlPutSphivedbSettingsRequest,
+            SqlPutSphivedbSettingsRequest, SqlRunRequest, SqlTrySchemaRequest, SqlChangeRolloutRequest,
             StatusRequest, AddNodeRequest, DrainNodeRequest, RemoveNodeRequest, SplitShardsRequest, GetPlanRequest,
             PauseMovesRequest, ListEventsRequest, GetSettingsRequest, ChangeSettingsRequest, FinalizeUpgradeRequest,
             InitClusterRequest, RecoverRequest, GetMetricsRequest,
@@ -76,6 +76,7 @@ pub(super) fn all() -> HashMap<String, Method> {
     let streaming = methods! {
         streaming:
             ScanRequest, WatchRequest, FollowRequest, FollowLogsRequest, SqlQueryStreamRequest, SqlExportRequest,
+            SqlQueryAllRequest,
             SqlMigrateDatabasesRequest, VerifyRequest, RestoreUsersRequest, RestoreRequest, FollowAuditRequest,
             SubscribeRequest,
     };

@@ -45,7 +45,16 @@ impl Converter {
         message: M,
         convert: impl FnOnce(&M) -> String + Send + 'static,
     ) -> Result<Bytes, Failure> {
-        let (text, _permit) = self.run(JSON_FACTOR * message.encoded_len(), move || convert(&message)).await?;
+        self.text_of_size(message.encoded_len(), move || convert(&message)).await
+    }
+
+    /// Like [`Self::text`], for what would be a message of this size.
+    pub(super) async fn text_of_size(
+        &self,
+        bytes: usize,
+        convert: impl FnOnce() -> String + Send + 'static,
+    ) -> Result<Bytes, Failure> {
+        let (text, _permit) = self.run(JSON_FACTOR * bytes, convert).await?;
         Ok(Bytes::from_owner(Counted { text, _permit }))
     }
 }

@@ -12,6 +12,7 @@ mod events;
 mod gateway;
 mod hosts;
 mod keys;
+pub(crate) mod libsql;
 mod live;
 mod openapi;
 mod parameters;

@@ -29,9 +29,9 @@ pub(super) struct ApiRequest {
     pub(super) headers: HeaderMap,
     pub(super) parameters: Parameters,
     pub(super) body: Bytes,
-    frontend: Arc<Frontend>,
-    head: RequestHead,
-    uri: Uri,
+    pub(super) frontend: Arc<Frontend>,
+    pub(super) head: RequestHead,
+    pub(super) uri: Uri,
 }
 
 impl FromRequest<Arc<Gateway>> for ApiRequest {

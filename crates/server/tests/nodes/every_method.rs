@@ -48,7 +48,7 @@ const FOR_NO_SINGLE_USER: &str = "Sql/List,\
     Security/RotateAuthority,Security/RotateClusterKeys,Security/ForgetClusterKey,\
     Security/EraseUsers,Sql/PutSchema,Sql/GetSchema,\
     Sql/ListSchemas,Sql/SchemaStatus,Sql/MigrateDatabases,\
-    Sql/PutSphivedbSettings";
+    Sql/PutSphivedbSettings,Sql/QueryAll,Sql/TrySchema,Sql/ChangeRollout";
 
 fn is_in(list: &str, method: &str) -> bool {
     list.split(',').any(|listed| listed == method)
@@ -102,6 +102,15 @@ fn request(method: &str, user: &str) -> Option<Request> {
         "Sql/Execute" => v1::SqlExecuteRequest { database, statements, request_id: None }.encode_to_vec(),
         "Sql/Query" => v1::SqlQueryRequest { database, statements, consistency: 0 }.encode_to_vec(),
         "Sql/QueryStream" => v1::SqlQueryStreamRequest { database, statements, consistency: 0 }.encode_to_vec(),
+        "Sql/Run" => {
+            let action = statements.into_iter().next().map(v1::sql_run_request::Action::Statement);
+            v1::SqlRunRequest { database, action, ..Default::default() }.encode_to_vec()
+        }
+        "GET /v1/libsql/{user}/{dbname}/{*endpoint}" => return http(format!("GET /v1/libsql/{user}/notes/v3"), ""),
+        "POST /v1/libsql/{user}/{dbname}/{*endpoint}" => {
+            let body = r#"{"requests": [{"type": "execute", "stmt": {"sql": "SELECT 1"}}]}"#;
+            return http(format!("POST /v1/libsql/{user}/notes/v2/pipeline"), body);
+        }
         "Sql/Remove" => v1::SqlRemoveRequest { database, request_id: None }.encode_to_vec(),
         "Sql/Describe" => v1::SqlDescribeRequest { database, consistency: 0 }.encode_to_vec(),
         "Sql/Export" => v1::SqlExportRequest { database, consistency: 0 }.encode_to_vec(),
