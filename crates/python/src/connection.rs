@@ -16,6 +16,7 @@ use crate::process::OfProcess;
 use crate::request::Request;
 use crate::scan::Pages;
 use crate::sql::{Statement, results};
+use crate::sql_connection::SqlConnection;
 use crate::streams::{Changes, Results};
 use crate::values::{Raw, consistency, from_lua, seconds, to_lua, ttl_ms, whole};
 
@@ -230,6 +231,10 @@ impl Connection {
         let request = SqlExecuteRequest { database, statements, request_id: None };
         let work = async move { client.raw().send(request).await };
         Ok(Request::new(work, |py, answer| results(py, answer.results)))
+    }
+
+    fn sql_connection(&self, user: Raw, dbname: String, dbfile: u32) -> PyResult<SqlConnection> {
+        Ok(SqlConnection::new(self.client()?.database(user.0, dbname).in_dbfile(dbfile).connect()))
     }
 
     /// Like `execute`, but for one read-only statement.

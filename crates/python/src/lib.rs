@@ -22,6 +22,7 @@ mod replies;
 mod request;
 mod scan;
 mod sql;
+mod sql_connection;
 mod streams;
 mod values;
 
@@ -36,6 +37,8 @@ mod _native {
     use crate::request::Request;
     #[pymodule_export]
     use crate::scan::Pages;
+    #[pymodule_export]
+    use crate::sql_connection::SqlConnection;
     #[pymodule_export]
     use crate::streams::{Changes, Results};
 }

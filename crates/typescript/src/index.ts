@@ -9,6 +9,7 @@ export type { CirrusOptions, Consistency, ReadOptions, RequestOptions } from "./
 export type { AnyProcedures, CallOptions, ResultOptions, Signature } from "./procedures.js";
 export type { RawClient } from "./raw.js";
 export type { ScanOptions } from "./scan.js";
+export type { Connection } from "./sql/connection.js";
 export type { Database } from "./sql/database.js";
 export { type Cell, decodeCell, type Params, type Row, type Statement, type StatementResult } from "./sql/statement.js";
 export { Compare, type Transaction, type TransactionOutcome } from "./transaction.js";

@@ -16,9 +16,10 @@ import { RequestIds } from "./transport/request-ids.js";
 import { Retry } from "./transport/retry.js";
 
 /** The methods that change nothing. Of the others, those without a request id are safe to repeat, as in the Rust client. */
-const READS = /^(Get|List|Query|Describe|Status|SchemaStatus|Test|Lint|Scan|Watch|Follow|Subscribe|Export|Verify)/;
+const READS = /^(Get|List|Query|Describe|Status|SchemaStatus|Test|Try|Lint|Scan|Watch|Follow|Subscribe|Export|Verify)/;
 /** The methods that may rightly take long, so that one attempt gets all of the time. */
-const SLOW = /^cirrus\.v1\.(Access\.|Backups\.|History\.|Security\.|Procedures\.TestLibrary$|Cluster\.(InitCluster|Recover)$)/;
+const SLOW =
+  /^cirrus\.v1\.(Access\.|Backups\.|History\.|Security\.|Procedures\.TestLibrary$|Sql\.(Run|TrySchema)$|Cluster\.(InitCluster|Recover)$)/;
 
 function mayChange(method: { name: string }, fields: object): boolean {
   return !READS.test(method.name) && !("dryRun" in fields && fields.dryRun === true);

@@ -7,8 +7,10 @@ use cirrus_proto::v1::{
     SqlDatabase, SqlDescribeRequest, SqlDescribeResponse, SqlExportRequest, SqlExportResponse, SqlGetSchemaRequest,
     SqlImportRequest, SqlImportResponse, SqlListRequest, SqlListResponse, SqlListSchemasRequest,
     SqlListSchemasResponse, SqlMigrateDatabasesRequest, SqlMigrateDatabasesResponse, SqlPutSchemaRequest,
-    SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlSchema, SqlSchemaStatusRequest, SqlSchemaStatusResponse,
+    SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlQueryAllRequest, SqlQueryAllResponse, SqlSchema,
+    SqlSchemaStatusRequest, SqlSchemaStatusResponse,
 };
+use futures::stream::{BoxStream, StreamExt as _};
 use http::uri::PathAndQuery;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Streaming};
@@ -23,6 +25,7 @@ use crate::transport::request::{Route, user};
 
 const EXPORT: &str = "/cirrus.v1.Sql/Export";
 const IMPORT: &str = "/cirrus.v1.Sql/Import";
+const QUERY_ALL: &str = "/cirrus.v1.Sql/QueryAll";
 const MIGRATE: &str = "/cirrus.v1.Sql/MigrateDatabases";
 
 /// Maximum size of the part of a file that one message carries, in bytes.
@@ -89,6 +92,23 @@ impl Admin<'_> {
             }
         }
         Err(ClientError::new(Code::Unavailable, "the walk ended before it was done"))
+    }
+
+    /// Runs a statement on the databases of all users. The results are complete if the stream ends without an error. The client's timeout
+    /// applies to the time between two messages.
+    pub async fn query_all(
+        self,
+        request: SqlQueryAllRequest,
+    ) -> Result<BoxStream<'static, Result<SqlQueryAllResponse, ClientError>>, ClientError> {
+        let (opened, limit) =
+            (self.raw.open_anywhere(&mut self.raw.retry(false, true), QUERY_ALL, &request).await?, self.raw.timeout());
+        let messages = futures::stream::try_unfold(opened, move |(node, mut messages)| async move {
+            let next = crate::raw::streams::next_in_time(&mut messages, limit)
+                .await
+                .map_err(|cause| cause.into_error(node.address(), false))?;
+            Ok(next.map(|message| (message, (node, messages))))
+        });
+        Ok(messages.boxed())
     }
 
     /// Exports a database as a file for SQLite's own tools. If the node is lost during the export, the export starts again on another node.

@@ -3,6 +3,7 @@
 use cirrus_proto::v1::live_query::Query;
 use cirrus_proto::v1::{SqlDatabase, SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlStatement};
 
+use super::connection::{Connection, Transaction};
 use super::row::Row;
 use super::statement::{Statement, StatementResult};
 use super::value::Value;
@@ -68,6 +69,39 @@ impl Database {
     pub async fn transaction(&self, statements: impl IntoIterator<Item = Statement>) -> Result<Vec<StatementResult>> {
         let request = self.execute_request(statements.into_iter().map(Statement::into_message).collect());
         Ok(self.client.raw().send(request).await?.results.into_iter().map(StatementResult::from_message).collect())
+    }
+
+    /// Begins a transaction that spans requests. The database's other writers wait for it. It fails with TRANSACTION_ABORTED, and writes
+    /// nothing, after a failover, or if it is idle for 5 s (the default).
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// let shop = client.database("ada", "shop");
+    /// shop.execute("CREATE TABLE stock AS SELECT 3 AS count", ()).await?;
+    /// let mut order = shop.begin().await?;
+    /// let count: i64 = order.query("SELECT count FROM stock", ()).await?[0].get("count")?;
+    /// order.execute("UPDATE stock SET count = ?", [count - 1]).await?;
+    /// order.commit().await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn begin(&self) -> Result<Transaction> {
+        let mut connection = self.connect();
+        connection.execute("BEGIN", ()).await?;
+        Ok(Transaction(connection))
+    }
+
+    /// Returns a connection. Nothing is sent until its first statement.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// let mut connection = client.database("ada", "notes").connect();
+    /// connection.execute("PRAGMA foreign_keys = ON", ()).await?;
+    /// connection.execute("BEGIN TRANSACTION READONLY", ()).await?;
+    /// assert!(connection.in_transaction());
+    /// # Ok(()) }
+    /// ```
+    pub fn connect(&self) -> Connection {
+        Connection::new(self.client.clone(), self.name.clone())
     }
 
     /// Runs a statement that only reads, with the client's consistency, and returns its rows. They must fit into one answer;

@@ -1,10 +1,12 @@
 //! SQL: each user has small SQLite databases, which [`Client::database`](crate::Client::database) names.
 
+mod connection;
 mod database;
 mod row;
 pub(crate) mod statement;
 mod value;
 
+pub use connection::{Connection, Transaction};
 pub use database::Database;
 pub use row::{FromValue, Row};
 pub use statement::{Statement, StatementResult};

@@ -145,6 +145,12 @@ unary!(slow v1::RotateClusterKeysRequest => v1::RotateClusterKeysResponse, "/cir
 unary!(slow v1::ForgetClusterKeyRequest => v1::ForgetClusterKeyResponse, "/cirrus.v1.Security/ForgetClusterKey");
 unary!(slow v1::EraseUsersRequest => v1::EraseUsersResponse, "/cirrus.v1.Security/EraseUsers");
 unary!(write SqlExecuteRequest => SqlExecuteResponse, "/cirrus.v1.Sql/Execute", |request| user(request.database.as_ref()));
+// A statement may wait for a lock, and an attempt that is given up would end its transaction.
+unary!(@ v1::SqlRunRequest, v1::SqlRunResponse, "/cirrus.v1.Sql/Run", |request| user(request.database.as_ref()), true, |request| {
+    Some(&mut request.request_id)
+});
+unary!(slow v1::SqlTrySchemaRequest => v1::SqlTrySchemaResponse, "/cirrus.v1.Sql/TrySchema");
+unary!(write v1::SqlChangeRolloutRequest => v1::SqlChangeRolloutResponse, "/cirrus.v1.Sql/ChangeRollout", |_| Route::Catalog);
 unary!(read SqlQueryRequest => SqlQueryResponse, "/cirrus.v1.Sql/Query", |request| user(request.database.as_ref()));
 unary!(write SqlRemoveRequest => SqlRemoveResponse, "/cirrus.v1.Sql/Remove", |request| user(request.database.as_ref()));
 unary!(read SqlDescribeRequest => SqlDescribeResponse, "/cirrus.v1.Sql/Describe", |request| user(request.database.as_ref()));

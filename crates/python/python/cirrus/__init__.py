@@ -9,13 +9,14 @@ b'hello'
 """
 
 from ._answers import Change, Entry, Rows
-from ._async_client import AsyncClient, AsyncDatabase, connect_async
-from ._client import Client, Database, connect
+from ._async_client import AsyncClient, AsyncConnection, AsyncDatabase, connect_async
+from ._client import Client, Connection, Database, connect
 from ._errors import CirrusError, ConditionFailed, NotFound, ProcedureFailed, SqlFailed, Unavailable
 from ._streams import AsyncLive, AsyncWatch, Live, Watch
 
 __all__ = [
     "AsyncClient",
+    "AsyncConnection",
     "AsyncDatabase",
     "AsyncLive",
     "AsyncWatch",
@@ -23,6 +24,7 @@ __all__ = [
     "CirrusError",
     "Client",
     "ConditionFailed",
+    "Connection",
     "Database",
     "Entry",
     "Live",

@@ -6,12 +6,14 @@ import asyncio
 import itertools
 import os
 from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from . import _arguments, _native
 from ._answers import Entry, Rows
 from ._arguments import Parameters, Statement, Text
+from ._errors import CirrusError
 from ._streams import AsyncLive, AsyncWatch
 
 _Answer = TypeVar("_Answer")
@@ -196,6 +198,19 @@ class AsyncDatabase:
         answers = await _answer(self._connection.execute(*self._name, _arguments.statements(statements)))
         return [Rows(*answer) for answer in answers]
 
+    @asynccontextmanager
+    async def begin(self) -> AsyncIterator[AsyncConnection]:
+        """Like `Database.begin`, but for `async with`."""
+        async with self.connect() as connection:
+            await connection.execute("BEGIN")
+            connection._needs_transaction = True
+            yield connection
+            await connection.execute("COMMIT")
+
+    def connect(self) -> AsyncConnection:
+        """Like `Database.connect`."""
+        return AsyncConnection(self._connection.sql_connection(*self._name))
+
     async def query(self, sql: str, parameters: Parameters = (), *, consistency: str | None = None) -> Rows:
         """Like `Database.query`."""
         return Rows(*(await _answer(self._connection.query(*self._name, (sql, parameters), consistency)))[0])
@@ -203,6 +218,30 @@ class AsyncDatabase:
     def live(self, sql: str, parameters: Parameters = ()) -> AsyncLive[Rows]:
         """Like `Database.live`, but for `async for`."""
         return AsyncLive(self._connection.live_query(*self._name, (sql, parameters)), lambda answers: Rows(*answers[0]), _answer)
+
+
+class AsyncConnection:
+    """`Connection` for asyncio."""
+
+    def __init__(self, native: _native.SqlConnection) -> None:
+        self._native = native
+        self._needs_transaction = False
+
+    async def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
+        """Like `Connection.execute`."""
+        return Rows(*(await _answer(self._native.execute((sql, parameters), self._needs_transaction)))[0])
+
+    async def close(self) -> None:
+        """Like `Connection.close`."""
+        await _answer(self._native.close())
+
+    async def __aenter__(self) -> AsyncConnection:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        # As in `Connection`.
+        with suppress(CirrusError):
+            await self.close()
 
 
 async def _items(pages: _native.Pages) -> AsyncIterator[Any]:

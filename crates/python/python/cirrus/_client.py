@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from . import _arguments, _native
 from ._answers import Entry, Rows
 from ._arguments import Parameters, Statement, Text
+from ._errors import CirrusError
 from ._streams import Live, Watch
 
 
@@ -174,6 +176,22 @@ class Database:
         answers = self._connection.execute(*self._name, _arguments.statements(statements)).wait()
         return [Rows(*answer) for answer in answers]
 
+    @contextmanager
+    def begin(self) -> Iterator[Connection]:
+        """A transaction that spans requests: `with notes.begin() as tx: tx.execute(...)`. It commits unless the block raises.
+
+        The database's other writers wait for it. After a failover or 5 idle seconds, it fails with the reason "TRANSACTION_ABORTED".
+        """
+        with self.connect() as connection:
+            connection.execute("BEGIN")
+            connection._needs_transaction = True
+            yield connection
+            connection.execute("COMMIT")
+
+    def connect(self) -> Connection:
+        """Returns a connection, on which BEGIN, COMMIT, pragmas and temporary tables work as in SQLite."""
+        return Connection(self._connection.sql_connection(*self._name))
+
     def query(self, sql: str, parameters: Parameters = (), *, consistency: str | None = None) -> Rows:
         """Runs a statement that only reads. With the consistency "stale", any replica may answer."""
         return Rows(*self._connection.query(*self._name, (sql, parameters), consistency).wait()[0])
@@ -181,6 +199,30 @@ class Database:
     def live(self, sql: str, parameters: Parameters = ()) -> Live[Rows]:
         """Like `query`, but runs again whenever the database changes: `for rows in notes.live("SELECT * FROM notes"): ...`."""
         return Live(self._connection.live_query(*self._name, (sql, parameters)), lambda answers: Rows(*answers[0]))
+
+
+class Connection:
+    """A connection to one database, returned by `Database.connect` and `Database.begin`. A `with` block closes it."""
+
+    def __init__(self, native: _native.SqlConnection) -> None:
+        self._native = native
+        self._needs_transaction = False
+
+    def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
+        """Runs one statement, and returns its rows. Outside a transaction, it commits by itself."""
+        return Rows(*self._native.execute((sql, parameters), self._needs_transaction).wait()[0])
+
+    def close(self) -> None:
+        """Rolls back an open transaction, and drops temporary tables."""
+        self._native.close().wait()
+
+    def __enter__(self) -> Connection:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        # The leader does the same once the connection is idle, and this error would hide the block's own outcome.
+        with suppress(CirrusError):
+            self.close()
 
 
 def _items(pages: _native.Pages) -> Iterator[Any]:

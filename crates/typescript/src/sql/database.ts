@@ -4,6 +4,7 @@ import { LiveQuery } from "../live/query.js";
 import type { LiveStream } from "../live/stream.js";
 import { encodeConsistency, type ReadOptions, type RequestOptions } from "../options.js";
 import type { RawClient } from "../raw.js";
+import { Connection } from "./connection.js";
 import { decodeResult, encodeStatement, onlyResult, type Params, type Row, type Statement, type StatementResult } from "./statement.js";
 
 /** One SQLite database of one user. The first write creates it. The type `Shape` of a row is the caller's claim, and is not checked. */
@@ -41,6 +42,40 @@ export class Database {
     const encoded = statements.map((statement) => encodeStatement(typeof statement === "string" ? { sql: statement } : statement));
     const { results } = await this.#raw.send(Sql.method.execute, { database: this.name, statements: encoded }, options);
     return results.map((result) => decodeResult(result));
+  }
+
+  /**
+   * Runs a function in a transaction that spans requests, and commits unless it throws. The database's other writers wait meanwhile.
+   * After a failover or 5 idle seconds, it fails with the reason "TRANSACTION_ABORTED", and nothing is written.
+   *
+   * @example
+   * await notes.begin(async (tx) => {
+   *   const rows = await tx.query("SELECT text FROM notes");
+   *   await tx.execute("INSERT INTO notes (text) VALUES (?)", [`Note ${rows.length + 1}`]);
+   * });
+   */
+  async begin<T>(work: (transaction: Connection) => Promise<T>, options: RequestOptions = {}): Promise<T> {
+    const connection = new Connection(this.name, this.#raw, true);
+    try {
+      await connection.execute("BEGIN", [], options);
+      const value = await work(connection);
+      await connection.execute("COMMIT", [], options);
+      return value;
+    } finally {
+      // The leader does the same once the connection is idle, and this error would hide the transaction's own outcome.
+      await connection.close().catch(() => undefined);
+    }
+  }
+
+  /**
+   * Returns a connection. Nothing is sent until its first statement.
+   *
+   * @example
+   * const connection = notes.connect();
+   * await connection.execute("PRAGMA foreign_keys = ON");
+   */
+  connect(): Connection {
+    return new Connection(this.name, this.#raw, false);
   }
 
   /**
