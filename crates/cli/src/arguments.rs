@@ -37,7 +37,9 @@ pub(crate) use security::{
     SecurityCommand, TokenArgs, TokenCommand,
 };
 pub(crate) use serve::{DevArgs, DevCommand, ServeArgs};
-pub(crate) use sql::{ParameterArguments, SchemaCommand, SqlCommand};
+pub(crate) use sql::{
+    ParameterArguments, QueryArguments, RolloutAction, RolloutArguments, SchemaCommand, SetSchemaArguments, SqlCommand,
+};
 
 /// A strongly consistent key-value service: its nodes and its client.
 #[derive(Debug, Parser)]
@@ -83,7 +85,7 @@ pub(crate) enum Format {
 }
 
 /// Reading the past means reading a part of a backup.
-const PAST_TIMEOUT_MIN: Duration = Duration::from_secs(600);
+const PATIENT_TIMEOUT_MIN: Duration = Duration::from_secs(600);
 
 impl Global {
     /// Returns the cluster to which requests go. It is looked for at the first call, since many commands need none.
@@ -106,10 +108,10 @@ impl Global {
         Global { credentials: Some(directory.to_owned()), target: OnceLock::new(), ..self.clone() }
     }
 
-    /// Connects a client that waits long enough for reads of the past.
-    pub(crate) async fn client_for_the_past(&self) -> Result<Client, ClientError> {
+    /// Connects a client that waits long enough for reads of the past, or of all databases.
+    pub(crate) async fn patient_client(&self) -> Result<Client, ClientError> {
         let client = self.client().await?;
-        Ok(client.with_timeout(client.timeout().max(PAST_TIMEOUT_MIN)))
+        Ok(client.with_timeout(client.timeout().max(PATIENT_TIMEOUT_MIN)))
     }
 
     /// Connects a client to the cluster that the flags name.

@@ -30,6 +30,8 @@ pub(crate) enum Line {
         dbname: String,
         ddl: String,
         migrations: Vec<Migration>,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        foreign_keys: bool,
     },
     Sphivedb {
         first_dbfile: u32,
@@ -68,6 +70,10 @@ pub(crate) struct Migration {
     pub(crate) number: u64,
     pub(crate) sql: String,
     pub(crate) on_new: bool,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) name: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) generated_at_ms: Option<u64>,
 }
 
 /// The version of a library that a source requires without naming a version.

@@ -1,17 +1,18 @@
 //! Reads the database schemas in a directory of Lua libraries.
 //!
 //! `schemas/orders.sql` contains the DDL of the dbname `orders`. `schemas/orders/3-split-names.sql` is its migration 3. If a migration's
-//! name ends in `.new.sql`, it also runs on new databases.
+//! name ends in `.new.sql`, it also runs on new databases. Without `orders.sql`, the folder may also be one that Drizzle Kit or Prisma has
+//! generated.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cirrus_client::v1::{SqlMigration, SqlPutSchemaRequest};
+use cirrus_client::v1::{SqlMigration, SqlPutSchemaRequest, SqlSchema};
 use cirrus_evaluator::databases::SchemasByDbname;
 use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
-use cirrus_sql::{Migration, Schema};
+use cirrus_sql::Schema;
 
 use crate::failure::CommandError;
 use crate::output::at;
@@ -22,47 +23,102 @@ pub(crate) fn read(libraries: &Path) -> Result<Vec<SqlPutSchemaRequest>, Command
     if !schemas.is_dir() {
         return Ok(Vec::new());
     }
-    let mut requests = Vec::new();
-    for file in sql_files(&schemas)? {
-        let dbname = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        let folder = schemas.join(&dbname);
-        let files = if folder.is_dir() { sql_files(&folder)? } else { Vec::new() };
-        let migration = |path: &PathBuf| {
-            let on_new = path.to_string_lossy().ends_with(".new.sql");
-            Ok(SqlMigration { number: number(path)?, sql: text(path)?, on_new })
-        };
-        let mut migrations = files.iter().map(migration).collect::<Result<Vec<_>, CommandError>>()?;
-        migrations.sort_by_key(|migration| migration.number);
-        requests.push(SqlPutSchemaRequest { dbname, ddl: text(&file)?, migrations, request_id: None });
+    let mut requests = BTreeMap::<String, SqlPutSchemaRequest>::new();
+    for folder in entries(&schemas, |path| path.is_dir())? {
+        let request = Some(migrations_folder(&folder)?).filter(|request| !request.migrations.is_empty());
+        requests.extend(
+            request.map(|request| (folder.file_name().unwrap_or_default().to_string_lossy().into_owned(), request)),
+        );
     }
-    Ok(requests)
+    for file in entries(&schemas, is_sql_file)? {
+        requests.entry(file.file_stem().unwrap_or_default().to_string_lossy().into_owned()).or_default().ddl =
+            text(&file)?;
+    }
+    Ok(requests.into_iter().map(|(dbname, request)| SqlPutSchemaRequest { dbname, ..request }).collect())
+}
+
+/// Reads a folder of migrations. Those of an ORM are numbered from 1 in its own order, and need foreign keys.
+pub(crate) fn migrations_folder(folder: &Path) -> Result<SqlPutSchemaRequest, CommandError> {
+    let (generated, mut request) = (generated_files(folder)?, SqlPutSchemaRequest::default());
+    for (number, (name, generated_at_ms, path)) in (1..).zip(generated.clone()) {
+        request.migrations.push(SqlMigration { number, sql: text(&path)?, on_new: false, name, generated_at_ms });
+        request.foreign_keys = Some(true);
+    }
+    for path in entries(folder, |path| {
+        generated.is_empty() && is_sql_file(path) && !path.to_string_lossy().ends_with(".down.sql")
+    })? {
+        let on_new = path.to_string_lossy().ends_with(".new.sql");
+        request.migrations.push(SqlMigration {
+            number: number(&path)?,
+            sql: text(&path)?,
+            on_new,
+            ..Default::default()
+        });
+    }
+    request.migrations.sort_by_key(|migration| migration.number);
+    Ok(request)
+}
+
+/// Returns names, times and files. Drizzle Kit lists them in a journal. Prisma, and Drizzle Kit from version 1 on, have a folder for each.
+fn generated_files(folder: &Path) -> Result<Vec<(String, u64, PathBuf)>, CommandError> {
+    #[derive(serde::Deserialize)]
+    struct Journal {
+        entries: Vec<Entry>,
+    }
+    #[derive(serde::Deserialize)]
+    struct Entry {
+        tag: String,
+        #[serde(default)]
+        when: u64,
+    }
+    let path = folder.join("meta/_journal.json");
+    if path.is_file() {
+        let journal: Journal =
+            serde_json::from_str(&text(&path)?).map_err(|error| CommandError::local(at(&path, error)))?;
+        return Ok(journal
+            .entries
+            .iter()
+            .map(|entry| (entry.tag.clone(), entry.when, folder.join(format!("{}.sql", entry.tag))))
+            .collect());
+    }
+    Ok(entries(folder, Path::is_dir)?
+        .into_iter()
+        .map(|one| (one.file_name().unwrap_or_default().to_string_lossy().into_owned(), 0, one.join("migration.sql")))
+        .filter(|(.., file)| file.is_file())
+        .collect())
 }
 
 /// Returns the schemas for a test file, from the directory that contains the file.
 pub(crate) fn beside(test_file: &Path) -> Result<SchemasByDbname, CommandError> {
     let directory = test_file.parent().unwrap_or(Path::new(""));
     let mut schemas = BTreeMap::new();
-    for SqlPutSchemaRequest { dbname, ddl, migrations, .. } in read(directory)? {
-        let schema = declare(&ddl, migrations).map_err(|failure| {
-            CommandError::local(at(&directory.join("schemas").join(format!("{dbname}.sql")), failure.message))
-        })?;
+    for SqlPutSchemaRequest { dbname, ddl, migrations, foreign_keys, .. } in read(directory)? {
+        let schema =
+            declare(SqlSchema { ddl, migrations, foreign_keys: foreign_keys == Some(true), ..Default::default() })
+                .map_err(|failure| {
+                    CommandError::local(at(&directory.join("schemas").join(format!("{dbname}.sql")), failure.message))
+                })?;
         schemas.insert(dbname, schema);
     }
     Ok(Arc::new(schemas))
 }
 
 /// Compiles a schema for tests, whose databases are all new.
-pub(crate) fn declare(ddl: &str, migrations: Vec<SqlMigration>) -> Result<Arc<Schema>, Failure> {
-    let migration = |one: SqlMigration| Migration { number: one.number, sql: one.sql, on_new: one.on_new };
-    Schema::declare(1, ddl, migrations.into_iter().map(migration).collect(), &SqlLimits::DEFAULT).map(Arc::new)
+pub(crate) fn declare(SqlSchema { ddl, migrations, foreign_keys, .. }: SqlSchema) -> Result<Arc<Schema>, Failure> {
+    let request = SqlPutSchemaRequest { ddl, migrations, foreign_keys: Some(foreign_keys), ..Default::default() };
+    Schema::load(cirrus_sql::next_version(None, &request, 1, &SqlLimits::DEFAULT)?, &SqlLimits::DEFAULT).map(Arc::new)
 }
 
-/// Returns the `.sql` files of a directory, sorted by name.
-fn sql_files(directory: &Path) -> Result<Vec<PathBuf>, CommandError> {
+fn is_sql_file(path: &Path) -> bool {
+    path.is_file() && path.extension().is_some_and(|extension| extension == "sql")
+}
+
+/// Returns some entries of a directory, sorted by name.
+fn entries(directory: &Path, is_wanted: impl Fn(&Path) -> bool) -> Result<Vec<PathBuf>, CommandError> {
     let failed = |error: std::io::Error| CommandError::local(at(directory, error));
     let entries = std::fs::read_dir(directory).map_err(failed)?;
     let mut files = entries.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>().map_err(failed)?;
-    files.retain(|file| file.is_file() && file.extension().is_some_and(|extension| extension == "sql"));
+    files.retain(|file| is_wanted(file));
     files.sort();
     Ok(files)
 }

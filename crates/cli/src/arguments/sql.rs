@@ -22,23 +22,7 @@ pub(crate) enum SqlCommand {
         parameters: ParameterArguments,
     },
     /// Run read-only statements.
-    Query {
-        #[command(flatten)]
-        database: DatabaseArguments,
-        #[arg(required = true, value_name = "SQL")]
-        statements: Vec<String>,
-        #[command(flatten)]
-        parameters: ParameterArguments,
-        /// How fresh the database must be.
-        #[arg(long, value_enum, default_value_t = Consistency::Linearizable)]
-        consistency: Consistency,
-        /// Query the database as it was at this time, such as '10 minutes ago'. This needs an archive.
-        #[arg(long, value_name = "TIME", value_parser = crate::moments::parse, conflicts_with = "consistency")]
-        at: Option<u64>,
-        /// Print the result again whenever it changes, until Ctrl-C.
-        #[arg(long, conflicts_with_all = ["consistency", "at"])]
-        live: bool,
-    },
+    Query(QueryArguments),
     /// List databases.
     List {
         /// List only those in this dbfile.
@@ -87,27 +71,63 @@ pub(crate) enum SqlCommand {
     Shell {
         #[command(flatten)]
         database: DatabaseArguments,
+        /// If the database's upgrade fails, allow changes at its old version.
+        #[arg(long)]
+        repair: bool,
     },
     /// Manage the schemas that databases with the same dbname share.
     #[command(subcommand)]
     Schema(SchemaCommand),
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct QueryArguments {
+    /// The user who owns the database, and the dbname. With --all-users, only the dbname.
+    #[arg(value_name = "USER/DBNAME")]
+    pub(crate) name: String,
+    /// The number of the dbfile that contains the database.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub(crate) dbfile: u32,
+    /// One statement per argument.
+    #[arg(required = true, value_name = "SQL")]
+    pub(crate) statements: Vec<String>,
+    #[command(flatten)]
+    pub(crate) parameters: ParameterArguments,
+    /// How fresh the database must be.
+    #[arg(long, value_enum, default_value_t = Consistency::Linearizable)]
+    pub(crate) consistency: Consistency,
+    /// Query the database as it was at this time, such as '10 minutes ago'. This needs an archive.
+    #[arg(long, value_name = "TIME", value_parser = crate::moments::parse, conflicts_with = "consistency")]
+    pub(crate) at: Option<u64>,
+    /// Print the result again whenever it changes, until Ctrl-C.
+    #[arg(long, conflicts_with_all = ["consistency", "at"])]
+    pub(crate) live: bool,
+    /// Run the statement on every user's database, and print the rows with their user. A second statement sums them up, from the table
+    /// `results`.
+    #[arg(long, conflicts_with_all = ["live", "at"])]
+    pub(crate) all_users: bool,
+    /// Name the databases in which the statement fails, and go on. The exit status is then 1.
+    #[arg(long, requires = "all_users")]
+    pub(crate) skip_failures: bool,
+}
+
+impl QueryArguments {
+    pub(crate) fn database(&self) -> Result<SqlDatabase, String> {
+        Ok(DatabaseArguments { name: self.name.parse()?, dbfile: self.dbfile }.into())
+    }
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum SchemaCommand {
     /// Store the next version of a dbname's schema.
-    Set {
+    Set(SetSchemaArguments),
+    /// Watch or change the rollout of a schema.
+    Rollout {
+        #[arg(value_enum)]
+        action: RolloutAction,
         dbname: String,
-        /// CREATE TABLE, INDEX, VIEW and TRIGGER statements, separated by semicolons, or a file that contains them.
-        #[arg(value_name = "SQL|FILE")]
-        ddl: OsString,
-        /// A file with a migration, for changes that DDL cannot express. The file's name begins with the migration's number, as in
-        /// 3-split-names.sql. To add more migrations, repeat this option.
-        #[arg(long = "migration", value_name = "FILE")]
-        migrations: Vec<PathBuf>,
-        /// Like --migration, but the migration also runs on new databases.
-        #[arg(long = "migration-on-new", value_name = "FILE")]
-        migrations_on_new: Vec<PathBuf>,
+        #[command(flatten)]
+        options: RolloutArguments,
     },
     /// Print a dbname's DDL and migrations.
     Show { dbname: String },
@@ -128,6 +148,70 @@ pub(crate) enum SchemaCommand {
         #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         rate: u32,
     },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SetSchemaArguments {
+    pub(crate) dbname: String,
+    /// CREATE TABLE, INDEX, VIEW and TRIGGER statements, separated by semicolons, or a file that contains them. Or a folder of
+    /// migrations, such as one from Drizzle Kit or Prisma.
+    #[arg(value_name = "SQL|FILE|FOLDER")]
+    pub(crate) ddl: OsString,
+    /// A file with a migration, for changes that DDL cannot express. The file's name begins with the migration's number, as in
+    /// 3-split-names.sql. To add more migrations, repeat this option.
+    #[arg(long = "migration", value_name = "FILE")]
+    pub(crate) migrations: Vec<PathBuf>,
+    /// Like --migration, but the migration also runs on new databases.
+    #[arg(long = "migration-on-new", value_name = "FILE")]
+    pub(crate) migrations_on_new: Vec<PathBuf>,
+    /// Whether all databases enforce foreign keys. Default: on for the folder of an ORM, and otherwise as before.
+    #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    pub(crate) foreign_keys: Option<bool>,
+    /// Allow changes to earlier migrations, for the databases on which they have failed.
+    #[arg(long)]
+    pub(crate) amend: bool,
+    /// Store nothing, but try the upgrade on copies of real databases. The exit status is 1 if one fails.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Number of databases for the dry run.
+    #[arg(long, value_name = "N", default_value_t = 100, requires = "dry_run")]
+    pub(crate) sample: u32,
+    /// Upgrade the databases in the background, and stop if upgrades fail. The options below imply this.
+    #[arg(long)]
+    pub(crate) rollout: bool,
+    #[command(flatten)]
+    pub(crate) options: RolloutArguments,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Args)]
+pub(crate) struct RolloutArguments {
+    /// Pause after this percentage of the users.
+    #[arg(long, value_name = "PERCENT")]
+    pub(crate) canary: Option<u32>,
+    /// Maximum number of databases to upgrade per second. Default: 100.
+    #[arg(long, value_name = "N")]
+    pub(crate) rate: Option<u32>,
+    /// Stop once more upgrades than this have failed. Default: 0.
+    #[arg(long, value_name = "N")]
+    pub(crate) max_failures: Option<u64>,
+    /// Return at once, instead of showing the progress.
+    #[arg(long)]
+    pub(crate) no_wait: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, clap::ValueEnum)]
+pub(crate) enum RolloutAction {
+    /// Show the progress until the rollout is done, paused or stopped.
+    Watch,
+    /// Upgrade no more databases.
+    Pause,
+    /// Go on after a pause, or try again after a stop.
+    Resume,
+    /// Go on from the canary to all users.
+    Promote,
+    /// End the rollout, so that each remaining database is upgraded by its next request.
+    Finish,
 }
 
 /// The parameters of a statement.

@@ -63,8 +63,15 @@ impl Export {
                 number: one.number,
                 sql: one.sql,
                 on_new: one.on_new,
+                name: one.name,
+                generated_at_ms: Some(one.generated_at_ms).filter(|ms| *ms > 0),
             });
-            self.write(&Line::Schema { dbname: schema.dbname, ddl: schema.ddl, migrations: migrations.collect() })?;
+            self.write(&Line::Schema {
+                dbname: schema.dbname,
+                ddl: schema.ddl,
+                migrations: migrations.collect(),
+                foreign_keys: schema.foreign_keys,
+            })?;
         }
         if let Some(range) = listed.sphivedb_dbfiles {
             self.write(&Line::Sphivedb { first_dbfile: range.first, last_dbfile: range.last })?;

@@ -56,8 +56,7 @@ fn test() -> anyhow::Result<()> {
     let (job, mut schemas) = (receive::<TestJob>()?, BTreeMap::new());
     let request = job.request.context("the job has no request")?;
     for stored in job.schemas {
-        let schema = schema_directory::declare(&stored.ddl, stored.migrations)
-            .with_context(|| format!("schema {}", stored.dbname))?;
+        let schema = schema_directory::declare(stored.clone()).with_context(|| format!("schema {}", stored.dbname))?;
         schemas.insert(stored.dbname, schema);
     }
     let schemas = Arc::new(schemas);

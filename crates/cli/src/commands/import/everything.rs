@@ -172,12 +172,23 @@ impl Sink<Line> for Definitions {
 /// Returns false if the cluster had the definition already.
 async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
     match line {
-        Line::Schema { dbname, ddl, migrations } => {
-            let migrations =
-                migrations.into_iter().map(|one| SqlMigration { number: one.number, sql: one.sql, on_new: one.on_new });
+        Line::Schema { dbname, ddl, migrations, foreign_keys } => {
+            let migrations = migrations.into_iter().map(|one| SqlMigration {
+                number: one.number,
+                sql: one.sql,
+                on_new: one.on_new,
+                name: one.name,
+                generated_at_ms: one.generated_at_ms.unwrap_or(0),
+            });
             Ok(client
                 .admin()
-                .put_schema(SqlPutSchemaRequest { dbname, ddl, migrations: migrations.collect(), request_id: None })
+                .put_schema(SqlPutSchemaRequest {
+                    dbname,
+                    ddl,
+                    migrations: migrations.collect(),
+                    foreign_keys: Some(foreign_keys),
+                    ..Default::default()
+                })
                 .await?
                 .changed)
         }

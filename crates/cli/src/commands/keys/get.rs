@@ -18,7 +18,7 @@ pub(crate) async fn run(global: &Global, args: GetArgs) -> Outcome {
         }
         Some(at_ms) => {
             let request = HistoryGetRequest { key: key.clone(), moment: Some(Moment::at(at_ms)) };
-            let pair = global.client_for_the_past().await?.raw().send(request).await?.pair;
+            let pair = global.patient_client().await?.raw().send(request).await?.pair;
             let found = |KeyValuePair { value, version, expires_at_ms, flags, .. }| GetResponse {
                 found: true,
                 value,

@@ -49,7 +49,7 @@ pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
     let status = match command {
         KeyCommand::Status => global.client().await?.admin().get_security_status(GetSecurityStatusRequest {}).await?,
         KeyCommand::Rotate => {
-            global.client_for_the_past().await?.admin().rotate_cluster_keys(RotateClusterKeysRequest {}).await?
+            global.patient_client().await?.admin().rotate_cluster_keys(RotateClusterKeysRequest {}).await?
         }
         KeyCommand::Forget { id } => {
             // The cluster accepts an unknown id, so that a request can be repeated. Here it is probably a typing mistake.
@@ -100,7 +100,7 @@ pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
 }
 
 pub(super) async fn erase(global: &Global, users: Vec<OsString>, yes: bool) -> Outcome {
-    let (client, users) = (global.client_for_the_past().await?, Vec::from_iter(users.into_iter().map(argument_bytes)));
+    let (client, users) = (global.patient_client().await?, Vec::from_iter(users.into_iter().map(argument_bytes)));
     let names = users.iter().map(|user| cell(user)).collect::<Vec<_>>().join(", ");
     if !yes && !io::stdin().is_terminal() {
         return Err(CommandError::local(format!(

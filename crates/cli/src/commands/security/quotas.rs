@@ -75,7 +75,7 @@ pub(super) async fn quota(global: &Global, command: QuotaCommand) -> Outcome {
 
 pub(super) async fn usage(global: &Global, user: Option<OsString>) -> Outcome {
     let request = GetUsageRequest { user: user.map(argument_bytes).unwrap_or_default() };
-    let usage = global.client_for_the_past().await?.admin().get_usage(request).await?;
+    let usage = global.patient_client().await?.admin().get_usage(request).await?;
     let row = |usage: &Usage| {
         let taken = [
             size(usage.stored_bytes),

@@ -9,7 +9,6 @@ use anyhow::{Context as _, Result};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, MAIN_DB, Params, Row};
 
-use super::input;
 use super::literals::{self, Encoding};
 
 /// Begins a comment in the dump's COMMIT with the number of the last migration that the database has had.
@@ -112,12 +111,12 @@ impl Dump<'_> {
     fn table(&mut self, table: &Object) -> Result<bool> {
         let name = table.name.as_str();
         self.create(table)?;
-        let keys = self.strings("SELECT name FROM pragma_table_xinfo(?) WHERE pk > 0", name)?;
+        let keys = self.names("table_xinfo", name, |row| row.get("pk"))?;
         // Every primary key has an index, except one that is another name for the rowid.
-        let key_index = self.strings("SELECT name FROM pragma_index_list(?) WHERE origin = 'pk'", name)?;
+        let key_index = self.names("index_list", name, |row| Ok(row.get::<_, String>("origin")? == "pk"))?;
         let alias = keys.first().filter(|_| key_index.is_empty());
-        let columns = self.strings("SELECT name FROM pragma_table_xinfo(?)", name)?;
-        let without_rowid = !self.strings("SELECT name FROM pragma_table_list(?) WHERE wr", name)?.is_empty();
+        let columns = self.names("table_xinfo", name, |_| Ok(true))?;
+        let without_rowid = !self.names("table_list", name, |row| row.get("wr"))?.is_empty();
         // If columns have taken all three names, no statement can see the rowids.
         let is_free = |rowid: &&str| !columns.iter().any(|column| column.eq_ignore_ascii_case(rowid));
         let rowid = ["rowid", "_rowid_", "oid"].into_iter().find(is_free).filter(|_| alias.is_none() && !without_rowid);
@@ -147,7 +146,8 @@ impl Dump<'_> {
     fn create(&mut self, object: &Object) -> Result<()> {
         let Object { kind, name, sql, .. } = object;
         // The text may end in a comment.
-        let end = [";", "\n;", "*/;"].into_iter().find(|end| input::split(&format!("{sql}{end}")).1.is_empty());
+        let end =
+            [";", "\n;", "*/;"].into_iter().find(|end| cirrus_sql::text::split(&format!("{sql}{end}")).1.is_empty());
         writeln!(self.out, "{sql}{}", end.with_context(|| format!("the statement of {name} has no end"))?)?;
         // Its strings may have lost invalid bytes, and SQLite's shell drops carriage returns at the ends of lines.
         if sql.contains('\'') && (sql.contains('\u{fffd}') || sql.contains("\r\n")) {
@@ -166,7 +166,7 @@ impl Dump<'_> {
 
     fn rows(&mut self, table: &str, rowid: Option<&str>) -> Result<()> {
         // Values cannot be inserted into generated columns, so leave these out.
-        let columns = self.strings("SELECT name FROM pragma_table_xinfo(?) WHERE hidden = 0 ORDER BY cid", table)?;
+        let columns = self.names("table_xinfo", table, |row| Ok(!row.get::<_, bool>("hidden")?))?;
         let names: Vec<String> =
             rowid.map(str::to_owned).into_iter().chain(columns.iter().map(|name| quoted(name))).collect();
         // Reading UTF-16 as text would convert it, and lose what is not valid. So text is read as a blob, and a blob as its literal.
@@ -195,8 +195,17 @@ impl Dump<'_> {
         Ok(())
     }
 
-    fn strings(&self, sql: &str, table: &str) -> Result<Vec<String>> {
-        self.ask(sql, [table], |row| row.get(0))
+    /// Returns the names in some rows of a pragma. A user's table could take the name of a function like `pragma_table_list`.
+    fn names(
+        &self,
+        pragma: &str,
+        table: &str,
+        is_wanted: fn(&Row<'_>) -> rusqlite::Result<bool>,
+    ) -> Result<Vec<String>> {
+        let rows = self.ask(&format!("PRAGMA {pragma}({})", string(table)), [], |row| {
+            is_wanted(row)?.then(|| row.get("name")).transpose()
+        })?;
+        Ok(rows.into_iter().flatten().collect())
     }
 
     fn ask<T>(

@@ -1,37 +1,6 @@
-//! Finds where each SQL statement in typed text ends, like SQLite's own shell.
+//! Guesses what typed text is.
 
-use super::tokens::{Token, behind_comments, tokens};
-
-/// Splits text into its complete statements, without their semicolons, and the text after the last one.
-pub(super) fn split(text: &str) -> (Vec<&str>, &str) {
-    let mut statements = Vec::new();
-    let mut start = 0;
-    let mut words = Words::default();
-    let mut tokens = tokens(text);
-    while let Some(token) = tokens.next() {
-        match token {
-            Token::Symbol(b';') => {
-                if words.semicolon() {
-                    let end = text.len() - tokens.rest.len();
-                    let statement = text[start..end - 1].trim();
-                    if !is_blank(statement) {
-                        statements.push(statement);
-                    }
-                    start = end;
-                    words = Words::default();
-                }
-            }
-            Token::Word(word) => words.word(word),
-            _ => words.other(),
-        }
-    }
-    (statements, &text[start..])
-}
-
-/// Whether the text contains only white space and comments.
-pub(super) fn is_blank(text: &str) -> bool {
-    behind_comments(text).is_empty()
-}
+use cirrus_sql::text::behind_comments;
 
 /// Whether a statement probably only reads, judging by its first word. A statement that begins with WITH may still write.
 pub(super) fn may_only_read(sql: &str) -> bool {
@@ -43,55 +12,6 @@ pub(super) fn may_only_read(sql: &str) -> bool {
 pub(super) fn creates(text: &str) -> bool {
     let (word, rest) = behind_comments(text).split_at_checked("CREATE".len()).unwrap_or_default();
     word.eq_ignore_ascii_case("CREATE") && rest.starts_with(char::is_whitespace)
-}
-
-/// Finds the semicolon that ends a statement. CREATE TRIGGER contains statements with their own semicolons, and ends only at "; END ;".
-#[derive(Default)]
-struct Words {
-    /// The number of words so far; only the first three matter.
-    count: usize,
-    creates: bool,
-    in_trigger: bool,
-    last: Last,
-}
-
-#[derive(Default, PartialEq)]
-enum Last {
-    #[default]
-    Other,
-    Semicolon,
-    EndBehindSemicolon,
-}
-
-impl Words {
-    fn word(&mut self, word: &str) {
-        let is = |expected: &str| word.eq_ignore_ascii_case(expected);
-        match self.count {
-            0 if is("create") => self.creates = true,
-            // One word may come between CREATE and TRIGGER, as in CREATE TEMP TRIGGER.
-            1 | 2 if self.creates && is("trigger") => self.in_trigger = true,
-            _ => {}
-        }
-        self.count += 1;
-        self.last = match self.last {
-            Last::Semicolon if is("end") => Last::EndBehindSemicolon,
-            _ => Last::Other,
-        };
-    }
-
-    fn other(&mut self) {
-        self.count += 1;
-        self.last = Last::Other;
-    }
-
-    /// Processes a semicolon. Returns whether it ends the statement.
-    fn semicolon(&mut self) -> bool {
-        if !self.in_trigger || self.last == Last::EndBehindSemicolon {
-            return true;
-        }
-        self.last = Last::Semicolon;
-        false
-    }
 }
 
 #[cfg(test)]
@@ -124,37 +44,6 @@ mod tests {
             ["create.sql", "people.sql", "CREATE", "created at.sql", "./create tables.sql", "DROP TABLE t", "äöü", ""]
         {
             assert!(!creates(other), "{other}");
-        }
-    }
-
-    #[test]
-    fn statements_end_where_sqlite_ends_them() {
-        let cases: &[(&str, &[&str], &str)] = &[
-            ("SELECT 1", &[], "SELECT 1"),
-            ("SELECT 1; SELECT 2;", &["SELECT 1", "SELECT 2"], ""),
-            (";;", &[], ""),
-            ("SELECT ';', \"a;b\", [c;d], `e;f`; x", &["SELECT ';', \"a;b\", [c;d], `e;f`"], " x"),
-            ("SELECT 'it''s;'; SELECT 'open;", &["SELECT 'it''s;'"], " SELECT 'open;"),
-            ("SELECT 1 -- a; b\n;", &["SELECT 1 -- a; b"], ""),
-            ("SELECT /* ; */ 2; /* open ;", &["SELECT /* ; */ 2"], " /* open ;"),
-            ("-- only a comment\n;", &[], ""),
-            ("CREATE TABLE trigger_log (end INT);", &["CREATE TABLE trigger_log (end INT)"], ""),
-            (
-                "CREATE TRIGGER t AFTER INSERT ON a BEGIN SELECT CASE WHEN 1 THEN 2 END; DELETE FROM b; END; SELECT 3;",
-                &[
-                    "CREATE TRIGGER t AFTER INSERT ON a BEGIN SELECT CASE WHEN 1 THEN 2 END; DELETE FROM b; END",
-                    "SELECT 3",
-                ],
-                "",
-            ),
-            (
-                "create temp trigger t after delete on a begin delete from b;",
-                &[],
-                "create temp trigger t after delete on a begin delete from b;",
-            ),
-        ];
-        for (text, statements, rest) in cases {
-            assert_eq!(split(text), (statements.to_vec(), *rest), "{text}");
         }
     }
 }

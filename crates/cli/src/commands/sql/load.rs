@@ -3,12 +3,11 @@
 
 use anyhow::{Context as _, Result};
 use cirrus_proto::limits::SqlLimits;
+use cirrus_sql::text::{Token, tokens};
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, MAIN_DB};
 
 use super::dump::MIGRATION_COMMENT;
-use super::effect::{Effect, effect};
-use super::tokens::tokens;
 use crate::output::on_one_line;
 
 /// The pragmas that dumps contain.
@@ -24,17 +23,26 @@ pub(super) struct Loaded {
     pub(super) last_insert_rowid: i64,
 }
 
+/// Whether this is the statement that a dump has before its BEGIN.
+pub(super) fn precedes_dump(sql: &str) -> bool {
+    matches!(tokens(sql).take(5).collect::<Vec<_>>()[..], [_, name, _, value] if name.is("foreign_keys") && value.is_any(&["off", "0"]))
+}
+
 /// Whether the statements only fill a database, and begin with an empty one.
 pub(super) fn is_dump(statements: &[String]) -> bool {
     let begins = |sql: &str, keywords: &[&str]| tokens(sql).next().is_some_and(|first| first.is_any(keywords));
     let defines = |sql: &str| {
         begins(sql, &["create"]) || tokens(sql).take(3).any(|token| token.is_any(&["sqlite_schema", "sqlite_master"]))
     };
+    let is_temporary = |sql: &str| {
+        let head: Vec<_> = tokens(sql).take(8).collect();
+        head.get(1).is_some_and(|word| word.is_any(&["temp", "temporary"]))
+            || head.windows(2).any(|pair| pair[0].names("temp") && pair[1] == Token::Symbol(b'.'))
+    };
     statements.iter().find(|sql| !begins(sql, &["pragma"])).is_none_or(|first| defines(first))
-        && statements.iter().all(|sql| match effect(sql) {
-            Effect::Pragma(name) => PRAGMAS.contains(&name.as_str()),
-            Effect::None => begins(sql, &["create", "insert", "update", "delete", "analyze", "reindex"]),
-            _ => false,
+        && statements.iter().all(|sql| match begins(sql, &["pragma"]) {
+            true => tokens(sql).nth(1).is_some_and(|name| name.is_any(&PRAGMAS)),
+            false => begins(sql, &["create", "insert", "update", "delete", "analyze", "reindex"]) && !is_temporary(sql),
         })
 }
 

@@ -1,27 +1,27 @@
 //! The `cirrus sql` commands.
 
+mod all_users;
 mod databases;
 mod dump;
-mod effect;
 mod input;
 mod literals;
 mod live;
 mod load;
 mod parameters;
 mod results;
+mod rollouts;
 mod schemas;
 mod shell;
-mod tokens;
-mod transactions;
 
 use std::process::ExitCode;
 
 use cirrus_client::v1::{
-    HistoryQueryRequest, Moment, SqlDatabase, SqlExecuteRequest, SqlQueryRequest, SqlQueryStreamRequest, SqlStatement,
+    HistoryQueryRequest, Moment, ReadConsistency, SqlExecuteRequest, SqlQueryRequest, SqlQueryStreamRequest,
+    SqlStatement,
 };
 
-use crate::arguments::{Global, SqlCommand};
-use crate::failure::Outcome;
+use crate::arguments::{Global, QueryArguments, SqlCommand};
+use crate::failure::{CommandError, Outcome};
 
 pub(super) async fn run(global: &Global, command: SqlCommand) -> Outcome {
     match command {
@@ -36,26 +36,8 @@ pub(super) async fn run(global: &Global, command: SqlCommand) -> Outcome {
             results::print(global.output, &answer.results)?;
             Ok(ExitCode::SUCCESS)
         }
-        SqlCommand::Query { database, statements, parameters, live: true, .. } => {
-            let (database, statements) = (Some(database.into()), parameters::bind(statements, parameters)?);
-            live::run(global, SqlQueryRequest { database, statements, consistency: 0 }).await
-        }
-        SqlCommand::Query { database, statements, parameters, at: Some(at_ms), .. } => {
-            let (database, statements) = (Some(database.into()), parameters::bind(statements, parameters)?);
-            let request = HistoryQueryRequest { database, statements, moment: Some(Moment::at(at_ms)) };
-            results::print(global.output, &global.client_for_the_past().await?.raw().send(request).await?.results)?;
-            Ok(ExitCode::SUCCESS)
-        }
-        SqlCommand::Query { database, statements, parameters, consistency, at: None, live: false } => {
-            let request = SqlQueryStreamRequest {
-                database: Some(SqlDatabase::from(database)),
-                statements: parameters::bind(statements, parameters)?,
-                consistency: cirrus_client::v1::ReadConsistency::from(consistency).into(),
-            };
-            let parts = global.client().await?.raw().stream_sql(request);
-            results::print_parts(global.output, parts).await??;
-            Ok(ExitCode::SUCCESS)
-        }
+        SqlCommand::Query(arguments) if arguments.all_users => all_users::run(global, arguments).await,
+        SqlCommand::Query(arguments) => query(global, arguments).await,
         SqlCommand::List { dbfile, user_prefix, dbname, limit } => {
             databases::list(global, dbfile, user_prefix, dbname, limit).await
         }
@@ -67,9 +49,27 @@ pub(super) async fn run(global: &Global, command: SqlCommand) -> Outcome {
         SqlCommand::Import { database, file, last_migration } => {
             databases::import(global, database.into(), &file, last_migration).await
         }
-        SqlCommand::Shell { database } => shell::run(global, database.into()).await,
+        SqlCommand::Shell { database, repair } => shell::run(global, database.into(), repair).await,
         SqlCommand::Schema(command) => schemas::run(global, command).await,
     }
+}
+
+async fn query(global: &Global, arguments: QueryArguments) -> Outcome {
+    let database = Some(arguments.database().map_err(CommandError::local)?);
+    let statements = parameters::bind(arguments.statements, arguments.parameters)?;
+    if arguments.live {
+        return live::run(global, SqlQueryRequest { database, statements, consistency: 0 }).await;
+    }
+    if let Some(at_ms) = arguments.at {
+        let request = HistoryQueryRequest { database, statements, moment: Some(Moment::at(at_ms)) };
+        results::print(global.output, &global.patient_client().await?.raw().send(request).await?.results)?;
+    } else {
+        let consistency = ReadConsistency::from(arguments.consistency).into();
+        let parts =
+            global.client().await?.raw().stream_sql(SqlQueryStreamRequest { database, statements, consistency });
+        results::print_parts(global.output, parts).await??;
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 fn statement(sql: String) -> SqlStatement {

@@ -34,7 +34,7 @@ pub(super) async fn print_parts(
     format: Format,
     mut parts: impl Stream<Item = Result<SqlQueryStreamResponse, ClientError>> + Unpin,
 ) -> io::Result<Result<(), ClientError>> {
-    let mut printer = Printer { format, widths: Vec::new(), begun: None };
+    let mut printer = Printer::new(format);
     while let Some(part) = parts.next().await {
         match part {
             Ok(part) => printer.part(part)?,
@@ -46,7 +46,7 @@ pub(super) async fn print_parts(
 }
 
 /// Prints results part by part. The output is like that of [`print`], except that a column's width depends only on the rows printed so far.
-struct Printer {
+pub(super) struct Printer {
     format: Format,
     /// The widths of the current table's columns so far.
     widths: Vec<u16>,
@@ -55,14 +55,18 @@ struct Printer {
 }
 
 impl Printer {
-    fn part(&mut self, part: SqlQueryStreamResponse) -> io::Result<()> {
+    pub(super) fn new(format: Format) -> Self {
+        Printer { format, widths: Vec::new(), begun: None }
+    }
+
+    pub(super) fn part(&mut self, part: SqlQueryStreamResponse) -> io::Result<()> {
         match self.format {
             Format::Json => output::bytes(self.json(&part).as_bytes(), false),
             Format::Table => self.table(part),
         }
     }
 
-    fn end(&self) -> io::Result<()> {
+    pub(super) fn end(&self) -> io::Result<()> {
         match (self.format, self.begun) {
             (Format::Table, _) => Ok(()),
             (Format::Json, Some(_)) => output::line("]}"),

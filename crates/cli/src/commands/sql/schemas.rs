@@ -1,26 +1,25 @@
 //! The `cirrus sql schema` commands.
 
 use std::ffi::OsStr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
-use cirrus_client::v1::{SqlMigrateDatabasesRequest, SqlMigration, SqlPutSchemaRequest};
+use cirrus_client::v1::{SqlMigrateDatabasesRequest, SqlMigration, SqlPutSchemaRequest, SqlTrySchemaRequest};
 use cirrus_client::{ClientError, Failure};
 use cirrus_proto::counted;
 use cirrus_sql::SphivedbConfig;
 use serde_json::{Value, json};
 
-use super::{databases, input};
-use crate::arguments::{Format, Global, SchemaCommand};
+use super::{databases, input, rollouts};
+use crate::arguments::{Format, Global, SchemaCommand, SetSchemaArguments};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, cell, time};
-use crate::schema_directory::{number, text};
+use crate::schema_directory::{migrations_folder, number, text};
 
 pub(super) async fn run(global: &Global, command: SchemaCommand) -> Outcome {
     match command {
-        SchemaCommand::Set { dbname, ddl, migrations, migrations_on_new } => {
-            set(global, dbname, &ddl, &migrations, &migrations_on_new).await
-        }
+        SchemaCommand::Set(arguments) => set(global, arguments).await,
+        SchemaCommand::Rollout { action, dbname, options } => rollouts::run(global, action, dbname, options).await,
         SchemaCommand::Show { dbname } => show(global, dbname).await,
         SchemaCommand::List => list(global).await,
         SchemaCommand::Import { file } => import(global, &file).await,
@@ -29,28 +28,52 @@ pub(super) async fn run(global: &Global, command: SchemaCommand) -> Outcome {
     }
 }
 
-async fn set(
-    global: &Global,
-    dbname: String,
-    ddl: &OsStr,
-    migrations: &[PathBuf],
-    migrations_on_new: &[PathBuf],
-) -> Outcome {
-    let read_all = |paths: &[PathBuf], on_new: bool| -> Result<Vec<SqlMigration>, CommandError> {
-        let one = |path: &PathBuf| Ok(SqlMigration { number: number(path)?, sql: text(path)?, on_new });
-        paths.iter().map(one).collect()
+async fn set(global: &Global, arguments: SetSchemaArguments) -> Outcome {
+    let SetSchemaArguments { dbname, ddl, options, .. } = &arguments;
+    let mut request = match Path::new(ddl) {
+        folder if folder.is_dir() => migrations_folder(folder)?,
+        _ => SqlPutSchemaRequest { ddl: ddl_text(ddl)?, ..Default::default() },
     };
-    let mut all = read_all(migrations, false)?;
-    all.extend(read_all(migrations_on_new, true)?);
-    all.sort_by_key(|migration| migration.number);
-    let request =
-        SqlPutSchemaRequest { dbname: dbname.clone(), ddl: ddl_text(ddl)?, migrations: all, request_id: None };
-    let answer = global.client().await?.admin().put_schema(request).await?;
-    match global.output {
-        Format::Json => output::json(&json!({ "version": answer.version, "changed": answer.changed }))?,
-        Format::Table => output::line(set_line(&dbname, answer.version, answer.changed))?,
+    for (paths, on_new) in [(&arguments.migrations, false), (&arguments.migrations_on_new, true)] {
+        for path in paths {
+            request.migrations.push(SqlMigration {
+                number: number(path)?,
+                sql: text(path)?,
+                on_new,
+                ..Default::default()
+            });
+        }
     }
-    Ok(ExitCode::SUCCESS)
+    if request.migrations.is_empty() && Path::new(ddl).is_dir() {
+        return Err(CommandError::local(output::at(Path::new(ddl), "the folder has no migrations")));
+    }
+    request.migrations.sort_by_key(|migration| migration.number);
+    let request = SqlPutSchemaRequest {
+        dbname: dbname.clone(),
+        foreign_keys: arguments.foreign_keys.or(request.foreign_keys),
+        amend: arguments.amend,
+        rollout: (arguments.rollout || *options != Default::default()).then(|| rollouts::options(*options)),
+        ..request
+    };
+    if arguments.dry_run {
+        return rollouts::dry_run(global, SqlTrySchemaRequest { schema: Some(request), sample: arguments.sample })
+            .await;
+    }
+    let client = global.client().await?;
+    let answer = client.admin().put_schema(request).await?;
+    if global.output == Format::Table {
+        output::line(set_line(dbname, answer.version, answer.changed))?;
+    }
+    let (rollout, version, changed) =
+        (rollouts::watch(&client, dbname, options.no_wait).await?, answer.version, answer.changed);
+    match (global.output, &rollout) {
+        (Format::Json, None) => output::json(&json!({ "version": version, "changed": changed }))?,
+        (Format::Json, Some(one)) => {
+            output::json(&json!({ "version": version, "changed": changed, "rollout": rollouts::object(one) }))?
+        }
+        (Format::Table, _) => rollout.iter().try_for_each(|one| rollouts::print(dbname, one))?,
+    }
+    Ok(rollout.as_ref().map_or(ExitCode::SUCCESS, rollouts::exit_code))
 }
 
 fn set_line(dbname: &str, version: u64, changed: bool) -> String {
@@ -82,11 +105,15 @@ async fn show(global: &Global, dbname: String) -> Outcome {
                 "version": schema.version,
                 "created_at_ms": schema.created_at_ms,
                 "ddl": schema.ddl,
+                "foreign_keys": schema.foreign_keys,
                 "migrations": migrations.collect::<Vec<Value>>(),
             }))?;
         }
         Format::Table => {
             output::line(format!("-- {} version {}, {}", schema.dbname, schema.version, time(schema.created_at_ms)))?;
+            if schema.foreign_keys {
+                output::line("-- foreign keys are enforced")?;
+            }
             output::line(schema.ddl.trim_end())?;
             for one in &schema.migrations {
                 let also = if one.on_new { ", on new databases as well" } else { "" };
@@ -150,7 +177,7 @@ async fn import(global: &Global, path: &Path) -> Outcome {
 }
 
 async fn status(global: &Global, dbname: String) -> Outcome {
-    let status = global.client().await?.admin().schema_status(dbname).await?;
+    let status = global.client().await?.admin().schema_status(dbname.clone()).await?;
     match global.output {
         Format::Json => {
             let versions =
@@ -160,6 +187,7 @@ async fn status(global: &Global, dbname: String) -> Outcome {
                 "current_version": status.current_version,
                 "versions": versions.collect::<Vec<Value>>(),
                 "failed": status.failed,
+                "rollout": status.rollout.as_ref().map(rollouts::object),
                 "failures": failures.collect::<Vec<Value>>(),
             }))?;
         }
@@ -170,6 +198,7 @@ async fn status(global: &Global, dbname: String) -> Outcome {
                 table.add_row([one.version.to_string(), one.databases.to_string(), note.to_owned()]);
             }
             output::print_table(&table)?;
+            status.rollout.iter().try_for_each(|rollout| output::line(rollouts::line(rollout)))?;
             if status.failed > 0 {
                 let mut table = output::table(["FAILED", "DBFILE", "STEP", "MESSAGE"]);
                 for info in status.failures {

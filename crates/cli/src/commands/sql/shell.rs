@@ -3,14 +3,15 @@
 use std::io::{self, BufRead as _, BufWriter, IsTerminal as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
-use cirrus_client::v1::{SqlDatabase, SqlExecuteRequest, SqlQueryStreamRequest};
+use cirrus_client::sql::Connection;
+use cirrus_client::v1::{SqlDatabase, SqlQueryStreamRequest};
 use cirrus_client::{Client, Reason};
+use cirrus_sql::text::{self, StatementKind, tokens};
 use rustyline::DefaultEditor;
 use rustyline::error::ReadlineError;
 
-use super::effect::{Effect, effect};
-use super::transactions::{Block, Transactions};
 use super::{dump, input, load, results, statement};
 use crate::arguments::{Format, Global};
 use crate::commands::export::file_and_migration;
@@ -18,8 +19,8 @@ use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 const HELP: &str = "\
-Statements end with a semicolon and may have several lines. Each is a transaction of its own.
-Those after BEGIN are sent together, at COMMIT or ROLLBACK. If one of them fails, none takes effect.
+Statements end with a semicolon and may have several lines.
+From BEGIN to COMMIT or ROLLBACK, the database's other writers wait.
 .tables   the tables and views
 .schema   the statements that create everything
 .dump     the database as SQL text
@@ -27,26 +28,39 @@ Those after BEGIN are sent together, at COMMIT or ROLLBACK. If one of them fails
 .help     this text
 .quit     leave, as Ctrl-D does";
 
+/// How often an open transaction is kept alive while the shell waits for input.
+const KEEP_ALIVE: Duration = Duration::from_secs(1);
+/// Maximum length of a dump's statements, in bytes. That of the largest database fits.
+const DUMP_BYTES_MAX: usize = 3 << 30;
+
 /// Commands of SQLite's shell that change what the statements after them do.
 const SETTING_COMMANDS: [&str; 10] =
     [".bail", ".connection", ".dbconfig", ".import", ".limit", ".load", ".open", ".parameter", ".read", ".restore"];
 
-pub(super) async fn run(global: &Global, database: SqlDatabase) -> Outcome {
+pub(super) async fn run(global: &Global, database: SqlDatabase, repair: bool) -> Outcome {
     let name = format!("{}/{}", output::cell(&database.user), database.dbname);
+    let client = global.client().await?;
+    let connection = client.database(&database.user, &database.dbname).in_dbfile(database.dbfile).connect();
     let mut shell = Shell {
-        client: global.client().await?,
+        client,
+        connection: if repair { connection.for_repair() } else { connection },
         database,
         format: global.output,
         is_script: !io::stdin().is_terminal(),
         bails: false,
         typed: String::new(),
-        transactions: Transactions::default(),
+        may_precede_dump: false,
+        dump: None,
         failed: false,
         ended: false,
     };
     if shell.is_script {
         // A carriage return may belong to a string, so it stays.
-        for (number, line) in (1..).zip(io::stdin().lock().split(b'\n')) {
+        let (sender, mut lines) = tokio::sync::mpsc::channel(64);
+        std::thread::spawn(move || {
+            (1..).zip(io::stdin().lock().split(b'\n')).try_for_each(|line| sender.blocking_send(line))
+        });
+        while let Some((number, line)) = shell.wait_for(lines.recv()).await {
             let line =
                 String::from_utf8(line?).map_err(|_| CommandError::local(format!("line {number} is not UTF-8")))?;
             shell.take(&line).await?;
@@ -66,12 +80,16 @@ pub(super) async fn run(global: &Global, database: SqlDatabase) -> Outcome {
     }
     output::explain(format!("{name}: .help says what there is"));
     while !shell.ended {
-        let prompt = match (shell.typed.is_empty(), shell.transactions.is_open()) {
+        let prompt = match (shell.typed.is_empty(), shell.connection.in_transaction()) {
             (true, false) => format!("{name}> "),
             (true, true) => format!("{name} (until COMMIT)> "),
             (false, _) => "   ...> ".to_owned(),
         };
-        match editor.readline(&prompt) {
+        let typed;
+        let reading = tokio::task::spawn_blocking(move || (editor.readline(&prompt), editor));
+        (typed, editor) =
+            shell.wait_for(reading).await.map_err(|error| CommandError::local(format!("the terminal: {error}")))?;
+        match typed {
             Ok(line) => {
                 if !line.trim().is_empty() {
                     editor.add_history_entry(&line).map_err(broken)?;
@@ -108,13 +126,30 @@ struct Shell {
     bails: bool,
     /// The lines typed so far, if their statement is not complete yet.
     typed: String,
-    transactions: Transactions,
+    connection: Connection,
+    may_precede_dump: bool,
+    /// The statements of what may be a dump, which have not run yet, and their size in bytes.
+    dump: Option<(Vec<String>, usize)>,
     failed: bool,
     /// Whether to read no more input.
     ended: bool,
 }
 
 impl Shell {
+    /// Waits for input. A person types more slowly than a transaction may idle.
+    async fn wait_for<T>(&mut self, input: impl Future<Output = T>) -> T {
+        let mut input = std::pin::pin!(input);
+        while self.connection.in_transaction() {
+            match tokio::time::timeout(KEEP_ALIVE, &mut input).await {
+                Ok(input) => return input,
+                // The next statement gets the same error.
+                Err(_) if self.connection.keep_alive().await.is_err() => break,
+                Err(_) => {}
+            }
+        }
+        input.await
+    }
+
     /// Processes a line, and runs the statements that it completes.
     async fn take(&mut self, line: &str) -> Result<(), CommandError> {
         if self.typed.is_empty() && line.trim_start().starts_with('.') {
@@ -128,11 +163,11 @@ impl Shell {
             return Ok(());
         }
         let typed = std::mem::take(&mut self.typed);
-        let (statements, rest) = input::split(&typed);
+        let (statements, rest) = text::split(&typed);
         for sql in statements {
             self.execute(sql).await?;
         }
-        if !input::is_blank(rest) {
+        if !text::is_blank(rest) {
             self.typed = rest.trim_start().to_owned();
         }
         Ok(())
@@ -141,42 +176,53 @@ impl Shell {
     /// Runs the remaining text: the last statement of a file needs no semicolon.
     async fn finish(&mut self) -> Result<(), CommandError> {
         let typed = std::mem::take(&mut self.typed);
-        if !input::is_blank(&typed) {
+        if !text::is_blank(&typed) {
             self.execute(typed.trim()).await?;
         }
-        if self.transactions.is_open() {
-            self.tell(CommandError::local("the transaction has no COMMIT, so none of its statements has run"), false);
+        if self.dump.is_some() || self.connection.in_transaction() {
+            self.tell(
+                CommandError::local("the transaction has no COMMIT, so none of its statements takes effect"),
+                false,
+            );
         }
-        Ok(())
+        Ok(self.connection.close().await?)
     }
 
     async fn execute(&mut self, sql: &str) -> Result<(), CommandError> {
-        if self.ended {
+        let (kind, follows_pragma) =
+            (StatementKind::of(sql), std::mem::replace(&mut self.may_precede_dump, load::precedes_dump(sql)));
+        let begins = kind == StatementKind::Begin && tokens(sql).all(|word| word.is_any(&["begin", "transaction"]));
+        if follows_pragma
+            && begins
+            && self.is_script
+            && self.dump.is_none()
+            && self.connection.state().handle.is_empty()
+        {
+            let described = self.client.admin().describe_database(self.database.clone()).await;
+            self.dump =
+                described.is_err_and(|error| error.reason() == Some(Reason::DatabaseNotFound)).then(Default::default);
+        }
+        let Some((mut statements, bytes)) = self.dump.take().filter(|_| !self.ended) else {
+            return self.send(sql).await;
+        };
+        if kind == StatementKind::Commit && load::is_dump(&statements[1..]) {
+            return self.load(&statements[1..], sql).await;
+        }
+        statements.push(sql.to_owned());
+        if !matches!(kind, StatementKind::Commit | StatementKind::Rollback) && bytes <= DUMP_BYTES_MAX {
+            self.dump = Some((statements, bytes + sql.len()));
             return Ok(());
         }
-        match self.transactions.take(sql) {
-            Ok(None) => {}
-            Ok(Some(block)) => {
-                if !self.load(&block).await? && !self.stream(&block).await? {
-                    self.send(block).await?;
-                }
-            }
-            Err(problem) => self.tell(CommandError::local(problem), true),
+        for sql in statements {
+            self.send(&sql).await?;
         }
         Ok(())
     }
 
-    /// Stores a dump as a new database. Returns false if the block is no dump, or if the database exists.
-    async fn load(&mut self, block: &Block) -> Result<bool, CommandError> {
-        let Some(commit) = block.end_of_dump.as_ref().filter(|_| load::is_dump(&block.statements)) else {
-            return Ok(false);
-        };
-        let described = self.client.admin().describe_database(self.database.clone()).await;
-        if !described.is_err_and(|error| error.reason() == Some(Reason::DatabaseNotFound)) {
-            return Ok(false);
-        }
+    /// Stores a dump as a new database.
+    async fn load(&mut self, statements: &[String], commit: &str) -> Result<(), CommandError> {
         let stored = async {
-            let (migration, loaded) = (load::migration(commit)?, load::load(&block.statements)?);
+            let (migration, loaded) = (load::migration(commit)?, load::load(statements)?);
             let answer = self
                 .client
                 .admin()
@@ -186,7 +232,7 @@ impl Shell {
         };
         match stored.await {
             Ok((size_bytes, last_insert_rowid)) => {
-                self.transactions.inserted(last_insert_rowid);
+                self.connection.set_last_insert_rowid(last_insert_rowid);
                 match self.format {
                     Format::Json => output::json(&serde_json::json!({ "size_bytes": size_bytes }))?,
                     Format::Table => output::explain(format!("{size_bytes} bytes stored")),
@@ -194,25 +240,37 @@ impl Shell {
             }
             Err(error) => self.tell(error, true),
         }
-        Ok(true)
+        Ok(())
     }
 
-    /// Prints the rows of a single query as they arrive. Returns false if the block must run as a write.
-    async fn stream(&mut self, block: &Block) -> Result<bool, CommandError> {
-        let [sql] = &block.statements[..] else { return Ok(false) };
-        if block.is_explicit || !input::may_only_read(sql) || self.transactions.matters_to(sql) {
+    /// Prints the rows of a query as they arrive, however many there are. Returns false if it must run on the connection.
+    async fn stream(&mut self, sql: &str) -> Result<bool, CommandError> {
+        let state = self.connection.state();
+        let asks_connection = |name: &str| {
+            ["last_insert_rowid", "changes", "total_changes"].contains(&name) || name.starts_with("pragma_")
+        };
+        if !input::may_only_read(sql)
+            || !state.handle.is_empty()
+            || state.pragmas.contains_key("reverse_unordered_selects")
+            || tokens(sql).filter_map(|token| token.name()).any(|name| asks_connection(&name.to_ascii_lowercase()))
+        {
             return Ok(false);
         }
         let request = SqlQueryStreamRequest {
             database: Some(self.database.clone()),
-            statements: vec![statement(sql.clone())],
+            statements: vec![statement(sql.to_owned())],
             ..Default::default()
         };
         match results::print_parts(self.format, self.client.raw().stream_sql(request)).await? {
             Ok(()) => {}
             // The statement writes after all, or the database does not exist yet. A transaction treats a missing database as empty.
             // Nothing has been printed so far.
-            Err(error) if matches!(error.reason(), Some(Reason::SqlReadOnly | Reason::DatabaseNotFound)) => {
+            Err(error)
+                if matches!(
+                    error.reason(),
+                    Some(Reason::SqlReadOnly | Reason::DatabaseNotFound | Reason::SchemaUpgradeFailed)
+                ) =>
+            {
                 return Ok(false);
             }
             Err(error) => self.tell(error.into(), false),
@@ -220,45 +278,29 @@ impl Shell {
         Ok(true)
     }
 
-    async fn send(&mut self, block: Block) -> Result<(), CommandError> {
-        let (is_explicit, is_rolled_back) = (block.is_explicit, block.is_rolled_back);
-        let sets = block.statements.iter().any(|sql| matches!(effect(sql), Effect::Pragma(_) | Effect::Attach));
-        let mut request = match self.transactions.request(block) {
-            Ok(request) => request,
-            Err(problem) => {
-                let consequence = if is_explicit { "; none of the transaction's statements has run" } else { "" };
-                self.tell(CommandError::local(problem + consequence), true);
-                return Ok(());
-            }
-        };
-        let statements = std::mem::take(&mut request.statements).into_iter().map(statement).collect::<Vec<_>>();
-        match self
-            .client
-            .raw()
-            .send(SqlExecuteRequest { database: Some(self.database.clone()), statements, request_id: None })
-            .await
-        {
-            Ok(answer) => {
-                self.transactions.answered(&request, &answer.results);
-                results::print(self.format, answer.results.get(request.own).unwrap_or_default())?;
-                if is_rolled_back && matches!(self.format, Format::Table) {
-                    output::explain("rolled back");
-                }
-                // A script fails only if it goes on. A person is told at once.
-                if !self.is_script
-                    && let Err(problem) = self.transactions.check_nothing_lost()
-                {
-                    output::explain(problem);
-                }
-            }
+    async fn send(&mut self, sql: &str) -> Result<(), CommandError> {
+        if self.ended || self.stream(sql).await? {
+            return Ok(());
+        }
+        let controls = ["begin", "commit", "end", "rollback", "savepoint", "release", "pragma", "attach"];
+        let was_open = self.connection.in_transaction();
+        let (sets, had_handle) = (
+            tokens(sql).next().is_some_and(|first| first.is_any(&controls)),
+            !self.connection.state().handle.is_empty(),
+        );
+        match self.connection.send(statement(sql.to_owned())).await {
+            Ok(result) if sets && result.columns.is_empty() => {}
+            Ok(result) => results::print(self.format, &[result])?,
             Err(error) => {
-                let error = CommandError::from(error);
-                let is_undone = is_explicit && !error.is_outcome_unknown();
-                let error = error.map_message(|message| {
-                    let message = renumbered(&message, request.own.start, is_explicit).unwrap_or(message);
-                    message + if is_undone { "; the whole transaction is rolled back" } else { "" }
-                });
-                self.tell(error, is_explicit || sets);
+                let (is_open, has_lost) =
+                    (self.connection.in_transaction(), had_handle && self.connection.state().handle.is_empty());
+                let is_undone = self.is_script && is_open && !error.outcome_unknown;
+                let error = CommandError::from(error)
+                    .map_message(|text| text + if is_undone { "; the whole transaction is rolled back" } else { "" });
+                self.tell(error, sets || was_open || has_lost);
+                if self.ended {
+                    self.connection.close().await?;
+                }
             }
         }
         Ok(())
@@ -277,7 +319,7 @@ impl Shell {
             [".quit" | ".exit"] => self.ended = true,
             [".help"] => output::line(HELP)?,
             [".bail", value @ ("on" | "off" | "ON" | "OFF")] => self.bails = value.eq_ignore_ascii_case("on"),
-            [".tables" | ".schema" | ".dump"] if self.transactions.is_open() => {
+            [".schema" | ".dump"] if self.dump.is_some() || self.connection.in_transaction() => {
                 self.tell(
                     CommandError::local(format!("{command} would not see the transaction: COMMIT it first")),
                     false,
@@ -311,11 +353,4 @@ impl Shell {
         }
         Ok(())
     }
-}
-
-/// A node's message names the failed statement by its position in the request, which may begin with statements that the shell has added.
-fn renumbered(message: &str, added: usize, is_explicit: bool) -> Option<String> {
-    let (position, problem) = message.strip_prefix("statements[")?.split_once("]: ")?;
-    let number = position.parse::<usize>().ok()?.checked_sub(added)? + 1;
-    Some(if is_explicit { format!("statement {number} of the transaction: {problem}") } else { problem.to_owned() })
 }

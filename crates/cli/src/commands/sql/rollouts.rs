@@ -1,0 +1,169 @@
+//! `cirrus sql schema rollout`, and the dry run before one.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use cirrus_client::Client;
+use cirrus_client::v1::{
+    SqlChangeRolloutRequest, SqlRollout, SqlRolloutOptions, SqlRolloutState as State, SqlTrySchemaRequest,
+    SqlUpgradeTrial,
+};
+use cirrus_proto::counted;
+use indicatif::{ProgressBar, ProgressFinish};
+use serde_json::{Value, json};
+
+use crate::arguments::{Format, Global, RolloutAction, RolloutArguments};
+use crate::failure::{CommandError, Outcome};
+use crate::output;
+
+const POLL: Duration = Duration::from_millis(250);
+
+pub(super) fn options(arguments: RolloutArguments) -> SqlRolloutOptions {
+    SqlRolloutOptions {
+        percent: arguments.canary,
+        databases_per_second: arguments.rate,
+        failures_max: arguments.max_failures,
+    }
+}
+
+pub(super) async fn run(
+    global: &Global,
+    action: RolloutAction,
+    dbname: String,
+    arguments: RolloutArguments,
+) -> Outcome {
+    let (client, mut options) = (global.client().await?, options(arguments));
+    let state = match action {
+        RolloutAction::Watch if options != SqlRolloutOptions::default() => {
+            return Err(CommandError::local("watch changes nothing: use resume"));
+        }
+        RolloutAction::Watch => None,
+        RolloutAction::Pause => Some(State::Paused),
+        RolloutAction::Resume | RolloutAction::Promote => Some(State::Running),
+        RolloutAction::Finish => Some(State::Done),
+    };
+    options.percent = options.percent.or((action == RolloutAction::Promote).then_some(100));
+    if let Some(state) = state {
+        client
+            .raw()
+            .send(SqlChangeRolloutRequest {
+                dbname: dbname.clone(),
+                state: state.into(),
+                options: Some(options),
+                request_id: None,
+            })
+            .await?;
+    }
+    let rollout = watch(&client, &dbname, arguments.no_wait)
+        .await?
+        .ok_or_else(|| CommandError::local(format!("{dbname} has no rollout")))?;
+    match global.output {
+        Format::Json => output::json(&object(&rollout))?,
+        Format::Table => print(&dbname, &rollout)?,
+    }
+    Ok(exit_code(&rollout))
+}
+
+/// Shows the progress until the rollout no longer runs. It goes on without this command.
+pub(super) async fn watch(client: &Client, dbname: &str, no_wait: bool) -> Result<Option<SqlRollout>, CommandError> {
+    let progress = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
+    loop {
+        let schema = client.admin().list_schemas().await?.into_iter().find(|schema| schema.dbname == dbname);
+        match schema.and_then(|schema| schema.rollout) {
+            Some(rollout) if rollout.state() == State::Running && !no_wait => progress.set_message(line(&rollout)),
+            other => return Ok(other),
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+pub(super) fn exit_code(rollout: &SqlRollout) -> ExitCode {
+    if rollout.state() == State::Stopped { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}
+
+fn state_name(rollout: &SqlRollout) -> String {
+    format!("{:?}", rollout.state()).to_lowercase()
+}
+
+pub(super) fn line(rollout: &SqlRollout) -> String {
+    let SqlRollout { version, examined, upgraded, failed, .. } = rollout;
+    format!(
+        "the rollout of version {version} is {}: {examined} looked at, {upgraded} upgraded, {failed} failed",
+        state_name(rollout)
+    )
+}
+
+pub(super) fn print(dbname: &str, rollout: &SqlRollout) -> std::io::Result<()> {
+    output::line(line(rollout))?;
+    match rollout.state() {
+        State::Stopped => output::explain(format!("{}; `cirrus sql schema status {dbname}` lists them", rollout.note)),
+        State::Paused if !rollout.note.is_empty() => {
+            output::explain(format!("{}; `cirrus sql schema rollout promote {dbname}` goes on", rollout.note))
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+pub(super) fn object(rollout: &SqlRollout) -> Value {
+    let options = rollout.options.unwrap_or_default();
+    json!({
+        "version": rollout.version,
+        "state": state_name(rollout),
+        "note": rollout.note,
+        "examined": rollout.examined,
+        "upgraded": rollout.upgraded,
+        "failed": rollout.failed,
+        "percent": options.percent,
+        "databases_per_second": options.databases_per_second,
+        "failures_max": options.failures_max,
+    })
+}
+
+pub(super) async fn dry_run(global: &Global, request: SqlTrySchemaRequest) -> Outcome {
+    let progress = ProgressBar::new_spinner().with_message("upgrading copies").with_finish(ProgressFinish::AndClear);
+    progress.enable_steady_tick(POLL);
+    let answer = global.patient_client().await?.raw().send(request).await?;
+    drop(progress);
+    let name = |trial: &SqlUpgradeTrial| trial.database.as_ref().map(output::database_name).unwrap_or_default();
+    let failures: Vec<_> = answer
+        .trials
+        .iter()
+        .filter_map(|trial| Some([name(trial), output::on_one_line(&trial.failure.as_ref()?.message)]))
+        .collect();
+    let failed = failures.len();
+    if global.output == Format::Json {
+        let object = |trial: &SqlUpgradeTrial| {
+            json!({
+                "database": name(trial),
+                "size_before_bytes": trial.size_before_bytes,
+                "size_after_bytes": trial.size_after_bytes,
+                "took_ms": trial.took_ms,
+                "failure": trial.failure.as_ref().map(|failure| &failure.message),
+            })
+        };
+        output::json(
+            &json!({ "databases": answer.databases, "failed": failed, "trials": answer.trials.iter().map(object).collect::<Value>() }),
+        )?;
+    } else {
+        if failed > 0 {
+            output::print_table(output::table(["WOULD FAIL", "MESSAGE"]).add_rows(failures))?;
+        }
+        output::line(format!(
+            "{} of {} tried, {failed} failed; nothing is stored",
+            answer.trials.len(),
+            counted(answer.databases, "database")
+        ))?;
+        if let Some(slowest) =
+            answer.trials.iter().max_by_key(|trial| trial.took_ms).filter(|trial| trial.took_ms >= 100)
+        {
+            let (before, after) = (output::size(slowest.size_before_bytes), output::size(slowest.size_after_bytes));
+            output::explain(format!(
+                "the slowest is {}: {} ms, from {before} to {after}",
+                name(slowest),
+                slowest.took_ms
+            ));
+        }
+    }
+    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
