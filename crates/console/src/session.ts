@@ -6,7 +6,7 @@ import { useContext } from "preact/hooks";
 
 const TOKEN = "cirrus.token";
 const TOKEN_TTL_MS = 8n * 3_600_000n;
-const RIGHTS = ["upload", "cluster", "backup", "audit", "access"] as const;
+const RIGHTS = ["upload", "schema", "cluster", "backup", "audit", "access"] as const;
 export type Right = (typeof RIGHTS)[number];
 
 export interface Session {

@@ -11,13 +11,14 @@ import { capitalized } from "./format";
 import { ProceduresPage } from "./procedures/page";
 import { type Query, useQuery } from "./requests";
 import { href, usePath } from "./route";
+import { SchemasPage } from "./schemas/page";
 import { db, hasReason, hasToken, signOut, useSession } from "./session";
 import { SignIn } from "./sign-in";
 import { toggleTheme } from "./theme";
 import { UserSearch } from "./users/search";
 import { UserPage } from "./users/page";
 
-const SECTIONS = ["cluster", "users", "procedures", "access"] as const;
+const SECTIONS = ["cluster", "users", "procedures", "schemas", "access"] as const;
 
 export function Shell() {
   const { identity } = useSession();
@@ -93,6 +94,7 @@ function Section({ section, path, status }: { section: string; path: string[]; s
   if (section === "cluster") return <ClusterPage status={status} />;
   if (section === "users") return path[0] === undefined ? <UserSearch /> : <UserPage user={path[0]} path={path.slice(1)} />;
   if (section === "procedures") return <ProceduresPage name={path[0]} tab={path[1]} />;
+  if (section === "schemas") return <SchemasPage dbname={path[0]} />;
   if (section === "access") return <AccessPage tab={path[0]} status={status.data} />;
   return (
     <Page title="Not found">

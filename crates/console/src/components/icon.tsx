@@ -3,6 +3,7 @@ const PATHS = {
   cluster: "M4 4h16v6H4zM4 14h16v6H4zM8 7h.1M8 17h.1",
   users: "M12 4a4 4 0 1 0 .01 0M4 21q1-6 8-6t8 6",
   procedures: "m8 7-5 5 5 5M16 7l5 5-5 5M13 5l-2 14",
+  schemas: "M4 5h16v14H4zM4 10h16M10 10v9",
   access: "M12 3 4 6v6q0 6 8 9 8-3 8-9V6zM9 12l2 2 4-4",
   theme: "M20 14A8 8 0 1 1 10 4a7 7 0 0 0 10 10",
   leave: "M10 4H5v16h5M10 12h10M16 8l4 4-4 4",
