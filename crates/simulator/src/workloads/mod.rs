@@ -9,12 +9,14 @@
 //! | `roles` | grants and revokes | that an acknowledged change is in force |
 //! | `watchers` | watches counters | that each change arrives once, in order |
 //! | `live` | keeps live queries open | that their results are whole, never go back, and end up current |
+//! | `connections` | runs transactions that span requests, rollouts, and queries over all users | that each takes effect once, or not at all |
 //! | `post` | sets timers and sends messages | that each takes effect once and in order, also in restores |
 //! | `disaster` | destroys a majority, and recovers | that the survivors serve, and have the data |
 
 mod backups;
 mod bank;
 pub(crate) mod checks;
+mod connections;
 mod disaster;
 mod key_ring;
 mod ledger;
@@ -88,6 +90,7 @@ impl Workloads {
         if !site.settings.is_bank_only {
             others.push(spawn_local(watchers::run(client.clone(), site.clone())));
             others.push(spawn_local(live::start(client, site).await?));
+            others.push(spawn_local(connections::start(client, site).await?));
             others.push(post::start(client, site).await?);
         }
         let key_ring =
