@@ -17,6 +17,9 @@ const GRPC_PACKAGES: [&str; 3] = ["grpcio==1.71.0", "grpcio-reflection==1.71.0",
 
 const S3_PACKAGES: [&str; 3] = ["moto[s3]==5.1.4", "flask==3.1.0", "flask-cors==5.0.1"];
 
+const ORM_PACKAGES: [&str; 4] =
+    ["sqlalchemy==2.1.10", "sqlalchemy-libsql==0.2.0", "libsql-experimental==0.0.55", "alembic==1.20.1"];
+
 /// Runs a command, and returns its output. If the command fails, the error contains the output.
 pub async fn run(command: &mut Command, within: Duration) -> Result<String> {
     let name = format!("{:?}", command.as_std());
@@ -46,6 +49,12 @@ pub async fn with_grpc() -> Result<PathBuf> {
 pub async fn with_s3() -> Result<PathBuf> {
     let _held = lock("python-s3").await?;
     environment("python-s3", &S3_PACKAGES, &S3_PACKAGES.join(" ")).await
+}
+
+/// Returns a Python interpreter with SQLAlchemy, its dialect for libSQL, and Alembic.
+pub async fn with_sqlalchemy() -> Result<PathBuf> {
+    let _held = lock("python-orm").await?;
+    environment("python-orm", &ORM_PACKAGES, &ORM_PACKAGES.join(" ")).await
 }
 
 /// Returns a Python interpreter with the package `cirrus`: from the wheel that `CIRRUS_TEST_WHEEL` names, or else from the source and the

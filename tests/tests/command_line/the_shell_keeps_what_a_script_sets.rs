@@ -17,8 +17,8 @@ const SCRIPTS: &[(&str, &str, &str)] = &[
     ("BEGIN; DELETE FROM t;", "1,2", "has no COMMIT"),
     ("BEGIN; DELETE FROM t;\n.quit\nCOMMIT;", "1,2", "has no COMMIT"),
     ("BEGIN\nDELETE FROM t; DELETE FROM t; ROLLBACK;", "1,2", "syntax error"),
-    ("BEGIN; DELETE FROM t; BEGIN; COMMIT;", "1,2", "BEGIN is refused"),
-    ("BEGIN; DELETE FROM t; SELEC; COMMIT; DELETE FROM t;", "1,2", "statement 2 of the transaction"),
+    ("BEGIN; DELETE FROM t; BEGIN; COMMIT;", "1,2", "within a transaction"),
+    ("BEGIN; DELETE FROM t; SELEC; COMMIT; DELETE FROM t;", "1,2", "the whole transaction is rolled back"),
     ("BEGIN; DELETE FROM t;\n.dump\nROLLBACK;", "1,2", "would not see the transaction"),
     ("SAVEPOINT a; DELETE FROM t; ROLLBACK TO \"A\"; INSERT INTO t VALUES (3); RELEASE SAVEPOINT a;", "1,2,3", ""),
     ("SAVEPOINT a; SAVEPOINT a; DELETE FROM t; RELEASE a; ROLLBACK;", "1,2", ""),
@@ -34,14 +34,15 @@ const SCRIPTS: &[(&str, &str, &str)] = &[
         "1,2,3",
         "",
     ),
-    ("BEGIN; PRAGMA foreign_keys = ON; DELETE FROM t; COMMIT;", "1,2", "set it before BEGIN"),
-    ("PRAGMA defer_foreign_keys = ON; DELETE FROM t;", "1,2", "set it after BEGIN"),
-    ("PRAGMA query_only = ON; DELETE FROM t;", "1,2", "the script ends here"),
+    ("BEGIN; PRAGMA foreign_keys = ON; INSERT INTO child VALUES (9); COMMIT;", "1,2", ""),
+    ("PRAGMA query_only = ON; DELETE FROM t;", "1,2", "readonly"),
+    ("PRAGMA journal_mode = WAL; PRAGMA writable_schema = ON; DELETE FROM t;", "1,2", "the script ends here"),
+    ("BEGIN; INSERT OR ROLLBACK INTO t VALUES (1); DELETE FROM t;", "1,2", "the script ends here"),
     ("ATTACH 'other' AS o; DELETE FROM t;", "1,2", "the script ends here"),
     (".open other\nDELETE FROM t;", "1,2", "the script ends here"),
     (".bail on\nSELEC; DELETE FROM t;", "1,2", "the script ends here"),
-    ("CREATE TABLE temp.t (n); DELETE FROM t;", "1,2", "a temporary object"),
-    ("BEGIN; CREATE TEMP TABLE t (n); COMMIT; DELETE FROM t;", "1,2", "the temporary object t has ended"),
+    ("CREATE TABLE temp.t (n); DELETE FROM t;", "1,2", ""),
+    ("BEGIN; CREATE TEMP TABLE t (n); COMMIT; DELETE FROM t;", "1,2", ""),
     (
         "BEGIN; CREATE TEMP TABLE x AS SELECT 3; INSERT INTO t SELECT * FROM x; DROP TABLE x; COMMIT; SELECT 1;",
         "1,2,3",
@@ -53,7 +54,7 @@ const SCRIPTS: &[(&str, &str, &str)] = &[
         "2,7",
         "",
     ),
-    ("DELETE FROM t WHERE n = 1; INSERT INTO t VALUES (changes());", "2", "changes()"),
+    ("DELETE FROM t WHERE n = 1; INSERT INTO t VALUES (changes());", "1,2", ""),
     ("BEGIN; DELETE FROM t; INSERT INTO t VALUES (changes()); COMMIT;", "2", ""),
     ("INSERT INTO t VALUES (length('a\r\nb'));", "1,2,4", ""),
 ];
@@ -89,6 +90,7 @@ async fn a_dump_loads_with_more_statements_than_a_request_has_and_repeats_no_mig
     cirrus.succeeds(&schema).await?;
     let fill = "WITH RECURSIVE r(i) AS (SELECT 1 UNION ALL SELECT 1 FROM r LIMIT 1500) INSERT INTO t SELECT i FROM r";
     single(&cirrus, "ada/shop", fill).await?;
+    single(&cirrus, "ada/shop", "CREATE TABLE pragma_table_xinfo (x)").await?;
     cirrus.succeeds(&[&schema[..], &["--migration", &migration.to_string_lossy()]].concat()).await?;
     assert_eq!(single(&cirrus, "ada/shop", "SELECT sum(price) FROM t").await?, 150_000);
 

@@ -273,7 +273,7 @@ async fn schemas(cirrus: &CommandLine, folder: &Path) -> TestResult {
     assert_eq!(status["versions"], json!([{ "version": 1, "databases": 1 }, { "version": 2, "databases": 2 }]));
     assert_eq!(status["failures"][0]["user"], "u3");
     assert_eq!(status["failures"][0]["upgrade_failure"]["step"], "index by_name", "{status}");
-    let error = cirrus.fails(&["sql", "exec", "u3/people", "SELECT 1"]).await?;
+    let error = cirrus.fails(&["sql", "exec", "u3/people", "CREATE TABLE more (x)"]).await?;
     assert!(error.contains("SCHEMA_UPGRADE_FAILED") && error.contains("index by_name"), "{error}");
 
     // Existing databases have run all migrations. A new one has run only those for new databases.

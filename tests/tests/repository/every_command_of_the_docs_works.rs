@@ -58,6 +58,7 @@ const SQL: Page = Page {
     varying: &[],
 };
 const TRANSACTIONS: Page = Page { name: "docs/transactions.md", nodes: 1, shards: 8, untyped: &[], varying: &[] };
+const SCHEMAS: Page = Page { name: "docs/schemas.md", nodes: 1, shards: 8, untyped: &[], varying: &[] };
 const HTTP: Page = Page { name: "docs/http.md", nodes: 1, shards: 8, untyped: &[], varying: &[] };
 const PYTHON: Page = Page {
     name: "docs/python.md",
@@ -124,7 +125,8 @@ const CONTAINERS: Page = Page {
     varying: &[],
 };
 
-const PAGES: [Page; 18] = [
+const PAGES: [Page; 19] = [
+    SCHEMAS,
     CONTAINERS,
     SECURITY,
     BACKUPS,
@@ -264,6 +266,7 @@ async fn in_the_lua_reference() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn about_sql_and_http() -> TestResult {
     SQL.type_all().await?;
+    SCHEMAS.type_all().await?;
     HTTP.type_all().await?;
     Ok(())
 }

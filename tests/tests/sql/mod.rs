@@ -2,6 +2,8 @@
 
 mod a_procedure_changes_databases_and_keys_together;
 mod a_small_insert_replicates_little;
+mod all_databases_are_reached;
+mod changes_have_any_size;
 mod databases_are_measured;
 mod databases_come_and_go_unchanged;
 mod databases_survive_their_leaders;
@@ -13,3 +15,4 @@ mod schemas_reach_every_database;
 mod sphivedb_answers_by_the_byte;
 mod sphivedb_clients_work_unchanged;
 mod the_sql_of_a_cluster_is_sqlites;
+mod transactions_span_requests;

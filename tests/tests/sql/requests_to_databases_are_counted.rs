@@ -68,8 +68,8 @@ async fn by_kind() -> TestResult {
         // Ada's and Bob's databases were upgraded to the first version, and Bob's also to the second.
         (r#"cirrus_sql_upgrades_total{outcome="upgraded"}"#, 3.0),
         (r#"cirrus_sql_upgrades_total{outcome="failed"}"#, 1.0),
-        // The removal has closed Eve's database, and the failed upgrade has closed Ada's.
-        (r#"cirrus_sql_open_databases{shard="1"}"#, 1.0),
+        // The removal has closed Eve's database.
+        (r#"cirrus_sql_open_databases{shard="1"}"#, 2.0),
     ] {
         assert_eq!(value(series)?, expected, "{series} in\n{text}");
     }

@@ -19,7 +19,8 @@ const SECOND: &str = "CREATE TABLE people (id INTEGER PRIMARY KEY, name TEXT, ma
     CREATE UNIQUE INDEX by_name ON people (name)";
 
 async fn put(client: &Client, ddl: &str, migrations: Vec<SqlMigration>) -> Result<(u64, bool)> {
-    let request = SqlPutSchemaRequest { dbname: "book".to_owned(), ddl: ddl.to_owned(), migrations, request_id: None };
+    let request =
+        SqlPutSchemaRequest { dbname: "book".to_owned(), ddl: ddl.to_owned(), migrations, ..Default::default() };
     let answer = client.admin().put_schema(request).await?;
     Ok((answer.version, answer.changed))
 }
@@ -49,7 +50,8 @@ async fn with_the_next_request_or_the_walk() -> TestResult {
     assert!(unique.unwrap_err().to_string().contains("SCHEMA_INVALID"), "SQLite cannot add such a column");
     let broken = put(&client, "CREATE TABEL people (id)", vec![]).await;
     assert!(broken.unwrap_err().to_string().contains("SCHEMA_INVALID"));
-    let upper = SqlMigration { number: 1, sql: "UPDATE people SET name = upper(name)".to_owned(), on_new: false };
+    let upper =
+        SqlMigration { number: 1, sql: "UPDATE people SET name = upper(name)".to_owned(), ..Default::default() };
     assert_eq!(put(&client, SECOND, vec![upper]).await?, (2, true));
 
     // The next request through any node sees the new schema. Queries see it, too, but do not store the upgrade.
@@ -88,9 +90,10 @@ async fn with_the_next_request_or_the_walk() -> TestResult {
     assert_eq!((failure.schema_version, &*failure.step), (2, "index by_name"), "{failure:?}");
 
     // The next version removes the duplicates, so that the upgrade succeeds.
-    let upper = SqlMigration { number: 1, sql: "UPDATE people SET name = upper(name)".to_owned(), on_new: false };
+    let upper =
+        SqlMigration { number: 1, sql: "UPDATE people SET name = upper(name)".to_owned(), ..Default::default() };
     let fix = "DELETE FROM people WHERE id NOT IN (SELECT min(id) FROM people GROUP BY name)".to_owned();
-    let fix = SqlMigration { number: 2, sql: fix, on_new: false };
+    let fix = SqlMigration { number: 2, sql: fix, ..Default::default() };
     assert_eq!(put(&client, SECOND, vec![upper, fix]).await?, (3, true));
     let walked = client.admin().migrate_databases(request, |_| {}).await?;
     assert_eq!((walked.upgraded, walked.failed), (20, 0));

@@ -262,7 +262,10 @@ async fn statements() -> TestResult {
             failed(23, "ATTACH and VACUUM INTO are refused: a request has one database")
         }),
         (vec!["begin"], {
-            failed(23, "BEGIN is refused: all statements of a request are one transaction; use SAVEPOINT within it")
+            failed(
+                23,
+                "BEGIN is refused: all statements of this request are one transaction; use SAVEPOINT, or a connection",
+            )
         }),
         // A request that fails midway changes nothing. Not even the table that its first statement created is left.
         (

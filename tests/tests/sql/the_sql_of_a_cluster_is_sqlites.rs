@@ -29,7 +29,7 @@ async fn and_what_differs_is_shown() -> TestResult {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("sql_logic");
     let (code, output) = run(&cluster, &[&folder]).await?;
     assert_eq!(code, 0, "{output}");
-    let totals = "4 files, 96 records: 0 different, 0 alike and not as the file says, 0 not compared; 0 files failed";
+    let totals = "5 files, 128 records: 0 different, 0 alike and not as the file says, 0 not compared; 0 files failed";
     assert!(output.contains(totals), "{output}");
 
     let write = |name: &str, text: &str| -> Result<PathBuf> {
@@ -39,22 +39,21 @@ async fn and_what_differs_is_shown() -> TestResult {
     };
     // Two random numbers of 128 bits always differ, so the tool must report a difference.
     let random = "statement ok\nCREATE TABLE t (x)\n\nquery TI nosort\nSELECT hex(randomblob(16)), 5\n----\nx\n5\n";
-    let otherwise = "query I nosort\nSELECT 1\n----\n2\n\nstatement ok\nBEGIN\n\nstatement ok\nVACUUM\n\n\
-        statement ok\nPRAGMA journal_mode = WAL\n\nstatement ok\nCREATE TABLE a (x); CREATE TABLE b (x)\n\n\
+    let otherwise = "query I nosort\nSELECT 1\n----\n2\n\nstatement ok\nATTACH 'x' AS y\n\nstatement ok\nVACUUM\n\n\
+        statement ok\nPRAGMA writable_schema = 1\n\nstatement ok\nCREATE TABLE a (x); CREATE TABLE b (x)\n\n\
         query I\nSELECT count(*) FROM a, b\n----\n0\n\nstatement ok\nCREATE TEMP TABLE c (x)\n\n\
         statement ok\nINSERT INTO c SELECT 1\n";
     let (random, otherwise) = (write("random.test", random)?, write("otherwise.test", otherwise)?);
     let (code, output) = run(&cluster, &[&random, &otherwise]).await?;
     assert_eq!(code, 1, "{output}");
-    let totals = "2 files, 10 records: 1 different, 1 alike and not as the file says, 4 not compared; 0 files failed";
+    let totals = "2 files, 10 records: 1 different, 1 alike and not as the file says, 2 not compared; 0 files failed";
     for expected in [
         totals,
         "random.test:4: SELECT hex(randomblob(16)), 5\n  cirrus: 1 rows, 2 columns: [Text(\"",
         "  sqlite: 1 rows, 2 columns: [Text(\"",
         "otherwise.test:1: SELECT 1\n  both: 1 rows, 1 columns: [Integer(1)]",
-        "VACUUM\na request is a transaction, in which VACUUM fails",
-        "PRAGMA journal_mode = WAL\nSQL_NOT_ALLOWED: ",
-        "INSERT INTO c SELECT 1\na temporary table is filled from others",
+        "AS y\nSQL_NOT_ALLOWED: ",
+        "PRAGMA writable_schema = 1\nSQL_NOT_ALLOWED: ",
     ] {
         assert!(output.contains(expected), "{expected:?} is missing in\n{output}");
     }

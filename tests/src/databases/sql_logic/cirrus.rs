@@ -1,12 +1,14 @@
 //! Runs the statements of SQL logic tests on a cluster.
 
 use crate::sql::execute_request;
+use cirrus_client::sql::Connection;
 use cirrus_client::{Client, ClientError};
 use cirrus_proto::Reason;
 use cirrus_proto::v1::{SqlCell, SqlDatabase, SqlQueryRequest, SqlResult, SqlStatement, sql_cell};
 use rusqlite::types::Value;
 use tokio::runtime::Handle;
 
+use super::words::needs_connection;
 use super::{Answer, Rows};
 
 /// A database on a cluster, in which the statements of a test file run.
@@ -14,6 +16,8 @@ pub struct CirrusDatabase {
     runtime: Handle,
     client: Client,
     database: SqlDatabase,
+    /// Opened by the first statement that needs one.
+    connection: Option<Connection>,
 }
 
 /// Cirrus' answer to a statement.
@@ -27,22 +31,31 @@ pub(super) enum CirrusAnswer {
 impl CirrusDatabase {
     /// Creates a handle for the database, without sending a request. Its methods block, so they must not run on a thread of the runtime.
     pub fn new(runtime: Handle, client: Client, database: SqlDatabase) -> CirrusDatabase {
-        CirrusDatabase { runtime, client, database }
+        CirrusDatabase { runtime, client, database, connection: None }
     }
 
-    /// Runs the statements in `before`, whose results are dropped, and then the statement `sql`. If `reads` is set and `before` is empty,
-    /// sends the statement as a Query, and as an Execute only if Query refuses it.
+    /// Runs a statement. Without a connection, sends one that `reads` as a Query, and as an Execute only if Query refuses it.
     ///
     /// # Errors
     /// If the cluster does not answer, and the outcome is therefore unknown.
-    pub(super) fn run(&self, before: &[String], sql: &str, reads: bool) -> Result<CirrusAnswer, ClientError> {
-        if reads && before.is_empty() {
+    pub(super) fn run(&mut self, sql: &str, reads: bool) -> Result<CirrusAnswer, ClientError> {
+        if self.connection.is_some() || needs_connection(sql) {
+            let connect = || {
+                self.client
+                    .database(&self.database.user, &self.database.dbname)
+                    .in_dbfile(self.database.dbfile)
+                    .connect()
+            };
+            let answered = self.runtime.block_on(self.connection.get_or_insert_with(connect).send(statement(sql)));
+            return asked(answered.map(|result| vec![result]));
+        }
+        if reads {
             match self.query(sql) {
                 Err(error) if must_execute(&error) => {}
                 answered => return asked(answered),
             }
         }
-        let statements = before.iter().map(String::as_str).chain([sql]).map(statement).collect();
+        let statements = vec![statement(sql)];
         let answered =
             self.runtime.block_on(self.client.raw().send(execute_request(self.database.clone(), statements)));
         asked(answered.map(|answer| answer.results))

@@ -11,7 +11,6 @@ use sqllogictest::{DefaultColumnType, QueryExpect, Record, SortMode};
 use super::cirrus::{CirrusAnswer, CirrusDatabase};
 use super::expected::{Labels, statement_is_as_expected};
 use super::plain::Plain;
-use super::temporary::Temporary;
 use super::words::first_word;
 use super::{Answer, Rows, file};
 
@@ -81,8 +80,7 @@ pub fn run_file(
     records: &AtomicU64,
     stop: &AtomicBool,
 ) -> Result<Report> {
-    let (labels, temporary) = (Labels::default(), Temporary::default());
-    let mut both = Both { database, plain: Plain::new()?, temporary, labels, report: Report::default() };
+    let mut both = Both { database, plain: Plain::new()?, labels: Labels::default(), report: Report::default() };
     for record in file::read(path, name)? {
         if stop.load(Ordering::Relaxed) {
             break;
@@ -101,7 +99,6 @@ pub fn run_file(
 struct Both {
     database: CirrusDatabase,
     plain: Plain,
-    temporary: Temporary,
     labels: Labels,
     report: Report,
 }
@@ -169,22 +166,15 @@ impl Both {
 
     fn statement(&mut self, location: &str, sql: &str, is_query: bool, sort: Option<SortMode>) -> Result<Ran> {
         let word = first_word(sql);
-        if let Some(reason) = not_comparable(&word).or_else(|| self.temporary.is_not_repeatable(sql)) {
-            self.report.not_compared.add(location, sql, reason);
-            return Ok(Ran::Otherwise);
-        }
-        let cirrus = match self.database.run(&self.temporary.statements(), sql, is_query)? {
+        let cirrus = match self.database.run(sql, is_query)? {
             CirrusAnswer::Answered(answer) => answer,
-            CirrusAnswer::NotAllowed(message) if word == "PRAGMA" => {
+            CirrusAnswer::NotAllowed(message) if matches!(&*word, "PRAGMA" | "ATTACH" | "DETACH") => {
                 self.report.not_compared.add(location, sql, message);
                 return Ok(Ran::Otherwise);
             }
             CirrusAnswer::NotAllowed(message) => Err(message),
         };
         let plain = self.plain.run(sql);
-        if plain.is_ok() && !matches!(&*word, "SELECT" | "VALUES") {
-            self.temporary.ran(sql, self.plain.temporary_names()?);
-        }
         if cirrus == plain || are_equal_sorted(&cirrus, &plain, sort) {
             return Ok(Ran::Alike(cirrus));
         }
@@ -195,7 +185,7 @@ impl Both {
 
     fn check_integrity(&mut self, name: &str) -> Result<()> {
         let sql = "PRAGMA integrity_check";
-        let found = match self.database.run(&[], sql, false)? {
+        let found = match self.database.run(sql, false)? {
             CirrusAnswer::Answered(answer) => answer,
             CirrusAnswer::NotAllowed(message) => Err(message),
         };
@@ -203,16 +193,6 @@ impl Both {
             self.report.different.add(name, sql, format!("  cirrus: {}", told(&found, None)));
         }
         Ok(())
-    }
-}
-
-/// Returns why a statement cannot run in a request (see docs/sql.md), or `None` if it can.
-fn not_comparable(word: &str) -> Option<&'static str> {
-    match word {
-        "BEGIN" | "COMMIT" | "END" | "ROLLBACK" | "SAVEPOINT" | "RELEASE" => Some("a request is a transaction"),
-        "ATTACH" | "DETACH" => Some("a request has one database"),
-        "VACUUM" => Some("a request is a transaction, in which VACUUM fails"),
-        _ => None,
     }
 }
 

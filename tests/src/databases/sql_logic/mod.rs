@@ -12,7 +12,6 @@ mod comparison;
 mod expected;
 mod file;
 mod plain;
-mod temporary;
 mod words;
 
 pub use cirrus::CirrusDatabase;

@@ -1,7 +1,5 @@
 //! Runs the statements of SQL logic tests on plain SQLite, in memory.
 
-use std::collections::BTreeSet;
-
 use rusqlite::fallible_iterator::FallibleIterator as _;
 use rusqlite::types::{Value, ValueRef};
 use rusqlite::{Batch, Connection, Error};
@@ -38,7 +36,9 @@ impl Plain {
     /// Runs a statement. A statement that writes runs in a transaction, because each request to Cirrus does. If it fails, it changes
     /// nothing, even with OR FAIL.
     pub(super) fn run(&self, sql: &str) -> Answer {
-        if !matches!(&*first_word(sql), "INSERT" | "REPLACE" | "UPDATE" | "DELETE" | "WITH") {
+        if !self.connection.is_autocommit()
+            || !matches!(&*first_word(sql), "INSERT" | "REPLACE" | "UPDATE" | "DELETE" | "WITH")
+        {
             return self.rows(sql).map_err(message);
         }
         let control = |sql: &str| self.connection.execute_batch(sql);
@@ -61,12 +61,6 @@ impl Plain {
             rows.push(cells.collect::<rusqlite::Result<_>>()?);
         }
         Ok(Rows { columns, rows })
-    }
-
-    /// Returns the names of all temporary tables, indexes, views and triggers, in capitals.
-    pub(super) fn temporary_names(&self) -> rusqlite::Result<BTreeSet<String>> {
-        let mut names = self.connection.prepare_cached("SELECT upper(name) FROM sqlite_temp_schema")?;
-        names.query_map([], |row| row.get(0))?.collect()
     }
 
     /// Formats a value as SQL logic tests do.
