@@ -35,5 +35,6 @@ test("a schema's version is tried, paused, stopped by a failure, and completed",
   await visitor.confirm("Go on");
   await visitor.sees(/100 upgraded, 0 failed/);
   await assert.rejects(last.execute("INSERT INTO items VALUES ('tea')"), { reason: "SQL_CONSTRAINT" });
+  assert.deepEqual(visitor.problems, []);
   await cluster.stop();
 });
