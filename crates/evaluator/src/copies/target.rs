@@ -29,6 +29,7 @@ use crate::shares::{Claim, Shares};
 const THREADS_PER_CORE: usize = 8;
 /// A waiter gives up this long before its deadline, so that its client learns why.
 const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// A simulation's databases are small, so one of this many changes is staged all the same.
 const SIMULATED_STAGING_INTERVAL: u64 = 4;
@@ -180,7 +181,10 @@ impl Target {
             (part, change) = self.blocking(move |_| Ok((change.next_part(bytes_max)?, change))).await?;
             let Some(part) = part else { break };
             self.context.shares.charge_bytes(self.claim(), part.encoded_len(), true);
+            let began = Instant::now();
             self.shard.execute(staged.command(Step::Stage(part)), self.deadline).await?;
+            // Parts without a pause between them leave the replicas no time to flush, and then other users wait.
+            tokio::time::sleep((began.elapsed() / 2).min(PAUSE_MAX)).await;
         }
         self.send(Step::Change(Box::new(change.into_message(page_set))), id, reply).await
     }
