@@ -219,7 +219,10 @@ impl RawClient {
             None if cause.suggests_stale_map() => router.refresh_soon(),
             None => {}
         }
-        let decision = decide(&cause, retry.resendable);
+        // A large change may still be running, and be what has used up the share. Giving up would leave its outcome unknown.
+        let awaits_itself = retry.outcome_unknown
+            && matches!(&cause, AttemptError::Failed(failure) if failure.reason == cirrus_proto::Reason::ShareExceeded);
+        let decision = if awaits_itself { Decision::Again } else { decide(&cause, retry.resendable) };
         let pause = retry.backoff.pause(&cause);
         if decision == Decision::GiveUp || Instant::now() + pause + ATTEMPT_MIN >= retry.deadline {
             // The last attempt gets what is left of the time, which may be a few milliseconds. That it ran out says less than the refusal.
