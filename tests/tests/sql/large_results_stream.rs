@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use cirrus_proto::Reason;
 use cirrus_proto::v1::{ReadConsistency, SqlDatabase, SqlQueryStreamRequest, SqlQueryStreamResponse};
-use cirrus_tests::cluster::TestCluster;
+use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::node_client::{NodeClient, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::sql::{database, integer, rows, single_integer, statement};
@@ -41,7 +41,9 @@ async fn streamed(node: &NodeClient, request: SqlQueryStreamRequest) -> (Vec<Sql
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn through_every_node() -> TestResult {
-    let cluster = TestCluster::three_nodes().await?;
+    // One stream stays unread while all rows are deleted, however long that takes.
+    let config = "[sql]\nstream_idle_ms = 300000\n".to_owned();
+    let cluster = TestCluster::start(ClusterOptions { config, ..ClusterOptions::default() }).await?;
     // The result is 40 MB long, and the machine may be busy with other tests.
     let patient = |address: &String| NodeClient::new(address, Duration::from_secs(60));
     let nodes = cluster.endpoints().iter().map(patient).collect::<Result<Vec<_>, _>>()?;

@@ -54,7 +54,7 @@ async fn with_the_next_request_or_the_walk() -> TestResult {
         SqlMigration { number: 1, sql: "UPDATE people SET name = upper(name)".to_owned(), ..Default::default() };
     assert_eq!(put(&client, SECOND, vec![upper]).await?, (2, true));
 
-    // The next request through any node sees the new schema. Queries see it, too, but do not store the upgrade.
+    // The next request through any node sees the new schema. Queries store the upgrade, too, since it has a migration.
     for (number, node) in nodes.iter().enumerate() {
         let one = database(&format!("user-{number}"), "book");
         for consistency in [ReadConsistency::Unspecified, ReadConsistency::Lease] {
@@ -66,7 +66,7 @@ async fn with_the_next_request_or_the_walk() -> TestResult {
     nodes[1].execute_sql(&database("user-5", "book"), insert(), None).await?;
     let status = client.admin().schema_status("book").await?;
     let counts: Vec<_> = status.versions.iter().map(|one| (one.version, one.databases)).collect();
-    assert_eq!((status.current_version, counts, status.failed), (2, vec![(1, 19), (2, 1)], 0));
+    assert_eq!((status.current_version, counts, status.failed), (2, vec![(1, 16), (2, 4)], 0));
 
     // If a database cannot be upgraded, requests to it fail with the reason. The database is listed as failed, and stays as it was.
     for _ in 0..2 {
@@ -81,7 +81,7 @@ async fn with_the_next_request_or_the_walk() -> TestResult {
     let request = SqlMigrateDatabasesRequest { dbname: "book".to_owned(), databases_per_second: 200 };
     let client = cluster.client(true).await?.with_timeout(Duration::from_secs(30));
     let walked = client.admin().migrate_databases(request.clone(), |_| {}).await?;
-    assert_eq!((walked.examined, walked.upgraded, walked.failed, walked.done), (20, 18, 1, true));
+    assert_eq!((walked.examined, walked.upgraded, walked.failed, walked.done), (20, 15, 1, true));
     let status = client.admin().schema_status("book").await?;
     let counts: Vec<_> = status.versions.iter().map(|one| (one.version, one.databases)).collect();
     assert_eq!((counts, status.failed), (vec![(1, 1), (2, 19)], 1));

@@ -239,8 +239,10 @@ fn an_altered_column_keeps_its_rows_indexes_children_and_sequence() {
     assert_eq!(chain.number("ada", "INSERT INTO p DEFAULT VALUES RETURNING id + v"), 79);
     assert_eq!(chain.run("ada", "INSERT INTO p DEFAULT VALUES").unwrap_err().reason, Reason::SqlConstraint);
     assert_eq!(
-        chain
-            .number("ada", "SELECT count(*) FROM c JOIN w ON p = id, pragma_foreign_key_list('c') WHERE `table` = 'p'"),
+        chain.number(
+            "ada",
+            "SELECT count(*) FROM c JOIN w ON p = w.id, pragma_foreign_key_list('c') WHERE `table` = 'p'"
+        ),
         1
     );
 }
