@@ -29,6 +29,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "cirrus/internal/v1/recovery.proto",
         "cirrus/internal/v1/replication.proto",
         "cirrus/internal/v1/transactions.proto",
+        "cirrus/internal/v1/items.proto",
         "cirrus/internal/v1/timers.proto",
         "cirrus/internal/v1/test_worker.proto",
         "cirrus/internal/v1/node.proto",
@@ -60,6 +61,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Every request moves these enums, so their large and rare variants are boxed.
     let boxed = [
         "Command.kind.sql_run",
+        "Command.kind.change_item",
         "Command.kind.sql_commit",
         "Reply.kind.sql_run",
         "Query.kind.sql_query_all",

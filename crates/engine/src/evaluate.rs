@@ -6,7 +6,7 @@ use cirrus_proto::internal::v1::{Command, Reply, SweepOutcome, reply};
 use cirrus_proto::v1::{SqlExecuteRequest, SqlExecuteResponse};
 
 use crate::commands::batch::evaluate_batch;
-use crate::commands::{single_key, transact};
+use crate::commands::{item, single_key, transact};
 use crate::transactions::commits;
 use crate::{Transaction, archiving, split, sweep, timers};
 
@@ -34,6 +34,7 @@ fn run(command: &Command, tx: &mut Transaction<'_>) -> Result<reply::Kind, Failu
         Some(Kind::Put(request)) => reply::Kind::Put(single_key::put(request, tx)?),
         Some(Kind::Delete(request)) => reply::Kind::Delete(single_key::delete(request, tx)?.0),
         Some(Kind::Increment(request)) => reply::Kind::Increment(single_key::increment(request, tx)?),
+        Some(Kind::ChangeItem(command)) => reply::Kind::Item(item::change(command, tx)?),
         Some(Kind::Batch(request)) => reply::Kind::Batch(evaluate_batch(request, tx, &mut no_sql)?),
         Some(Kind::Transact(request)) => reply::Kind::Transact(transact::transact(request, tx)?),
         Some(Kind::SweepExpired(request)) => reply::Kind::Sweep(sweep::sweep(request, tx)?),

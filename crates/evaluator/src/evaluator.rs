@@ -134,6 +134,7 @@ impl ShardEvaluator {
             Kind::Put(_)
             | Kind::Delete(_)
             | Kind::Increment(_)
+            | Kind::ChangeItem(_)
             | Kind::Batch(_)
             | Kind::Transact(_)
             | Kind::SweepExpired(_)

@@ -97,7 +97,7 @@ impl Admission {
     }
 
     /// Like [`Admission::admit`], for work that counts `weight` times. It is admitted if one more would be, so any weight can be.
-    pub(crate) fn admit_weighted(&self, share: Share, weight: usize) -> Result<Permit, Failure> {
+    pub fn admit_weighted(&self, share: Share, weight: usize) -> Result<Permit, Failure> {
         let Shared { what, most, current, held, gauge } = &*self.shared;
         let before = current.fetch_add(weight, Ordering::Relaxed);
         if before >= *most {

@@ -250,6 +250,11 @@ impl Frontend {
         self.node.cluster().limits()
     }
 
+    /// Returns the node's time, in Unix milliseconds.
+    pub fn now_ms(&self) -> u64 {
+        self.node.cluster().now_ms()
+    }
+
     /// Returns the limits on databases.
     pub fn sql_limits(&self) -> &SqlLimits {
         self.node.cluster().sql_limits()

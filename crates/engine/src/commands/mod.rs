@@ -4,7 +4,7 @@
 //!
 //! | file | commands |
 //! | --- | --- |
-//! | `single_key`, `batch`, `transact` | the key-value commands, together with the code that evaluates them |
+//! | `single_key`, `batch`, `transact`, `item` | the key-value commands, together with the code that evaluates them |
 //! | `call` | procedure calls |
 //! | `sql` | changes to databases |
 //! | `definitions` | changes to libraries, schedules and schemas |
@@ -17,6 +17,7 @@ mod call;
 mod definitions;
 pub(crate) mod description;
 mod internal;
+pub(crate) mod item;
 pub(crate) mod record;
 pub(crate) mod scope;
 pub(crate) mod single_key;
@@ -40,6 +41,7 @@ pub fn describe(command: &Command) -> &dyn Description {
         Some(Kind::Put(command)) => command,
         Some(Kind::Delete(command)) => command,
         Some(Kind::Increment(command)) => command,
+        Some(Kind::ChangeItem(command)) => &**command,
         Some(Kind::Batch(command)) => command,
         Some(Kind::Transact(command)) => command,
         Some(Kind::Call(command)) => command,

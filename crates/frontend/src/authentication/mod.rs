@@ -59,6 +59,11 @@ impl Authenticated {
         self.share
     }
 
+    /// Returns the user to whom the client's token is restricted; empty if it is not.
+    pub fn only_user(&self) -> &[u8] {
+        &self.caller.only_user
+    }
+
     /// Whether the client is a node that acts for itself.
     #[inline]
     pub fn is_node(&self) -> bool {

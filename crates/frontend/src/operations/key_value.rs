@@ -1,8 +1,8 @@
 //! Keys and values, and their changes.
 
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{query, query_result, reply};
-use cirrus_proto::v1;
+use cirrus_proto::internal::v1::{ChangeItem, ItemOutcome, query, query_result, reply};
+use cirrus_proto::{feature_level, v1};
 
 use crate::authorization::Need;
 use crate::streams::Messages;
@@ -26,6 +26,11 @@ operations! {
         |front, context, request| answer_of!(reply::Kind::Batch, front.shards.command(context, Kind::Batch(request)).await?);
     "KeyValue/Transact": v1::TransactRequest => routed v1::TransactResponse, Need::Data,
         |front, context, request| answer_of!(reply::Kind::Transact, front.shards.command(context, Kind::Transact(request)).await?);
+    "memcached": ChangeItem => routed ItemOutcome, Need::Data,
+        |front, context, request| {
+            front.node.cluster().check_feature_level(feature_level::TRANSACTIONS)?;
+            answer_of!(reply::Kind::Item, front.shards.command(context, Kind::ChangeItem(Box::new(request))).await?)
+        };
     "KeyValue/Scan": v1::ScanRequest => finite v1::ScanResponse, Need::Data,
         |front, context, request| {
             let (permit, metrics) = (front.capacity.scans.admit(context.share)?, &<v1::ScanRequest as super::Operation>::method().metrics);
