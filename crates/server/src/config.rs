@@ -18,6 +18,7 @@ mod explained;
 mod flags;
 mod limits;
 mod log;
+mod memcached;
 mod procedures;
 mod replication;
 mod resources;
@@ -47,6 +48,7 @@ pub use self::environment::ENVIRONMENT_PREFIX;
 pub use self::flags::Flags;
 pub use self::limits::LimitsSection;
 pub use self::log::{LogFormat, LogSection};
+pub use self::memcached::MemcachedSection;
 pub use self::procedures::ProceduresSection;
 pub use self::replication::ReplicationSection;
 pub use self::scheduling::Scheduling;
@@ -127,6 +129,8 @@ pub struct ServerConfig {
     pub procedures: ProceduresSection,
     /// Limits on databases and the requests to them.
     pub sql: SqlSection,
+    /// The port for memcached's clients.
+    pub memcached: MemcachedSection,
     /// Sizes of RocksDB's caches and buffers, and the disk space that is kept free.
     pub storage: StorageSection,
     /// Settings for the node's log messages.
@@ -165,6 +169,7 @@ impl Default for ServerConfig {
             limits: LimitsSection::default(),
             procedures: ProceduresSection::default(),
             sql: SqlSection::default(),
+            memcached: MemcachedSection::default(),
             storage: StorageSection::default(),
             log: LogSection::default(),
             traces: TracesSection::default(),

@@ -30,6 +30,7 @@ mod grpc;
 mod http;
 mod lifecycle;
 mod listener;
+mod memcached;
 mod peers;
 pub mod serve;
 mod simulated;

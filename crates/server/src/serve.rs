@@ -24,7 +24,7 @@ use crate::lifecycle::{certificate, readiness, supervisor};
 use crate::listener::{ConnectionTable, Connections, Protocol, Timeouts};
 use crate::telemetry::traces::Traces;
 use crate::telemetry::{logging, metrics};
-use crate::{grpc, peers, sphivedb};
+use crate::{grpc, memcached, peers, sphivedb};
 
 /// Maximum number of connections from probes, metrics scrapers and clients without gRPC.
 const HTTP_CONNECTIONS_MAX: usize = 1024;
@@ -44,13 +44,17 @@ pub async fn run(
     let traces = Traces::start(&config)?;
     let reopening = logging::initialise(&config.log, traces.as_ref())?;
     let recorder = metrics::recorder().map_err(ServeError::Metrics)?;
-    let connections_max = config.limits.connections.min(connections_by_files());
+    let has_memcached = !config.memcached.listen.is_empty();
+    let connections_max = config.limits.connections.min(connections_by_files() / (1 + usize::from(has_memcached)));
 
     let (grpc_listener, grpc_address) = listen(&config.listen).await?;
     let (http_listener, http_address) = listen(&config.http_listen).await?;
+    let (memcached_listener, memcached_address) =
+        if has_memcached { Some(listen(&config.memcached.listen).await?) } else { None }.unzip();
+    let listening = Vec::from_iter([grpc_address, http_address].into_iter().chain(memcached_address));
     tokio::pin!(shutdown);
     let security = tokio::select! {
-        prepared = certificate::prepare(&config, [grpc_address, http_address]) => prepared?,
+        prepared = certificate::prepare(&config, &listening) => prepared?,
         () = &mut shutdown => return Ok(()),
     };
     let tls = security.tls.clone();
@@ -98,6 +102,10 @@ pub async fn run(
     background.spawn(running.frontend.clone().follow_identity_provider());
     background.spawn(running.frontend.clone().sample_metrics());
     gateway.open(running.frontend.clone());
+    if let Some(listener) = memcached_listener {
+        let connections = Connections::new(listener, table("memcached", Protocol::Memcached, connections_max));
+        background.spawn(memcached::serve(memcached::service(&running.frontend, &config), connections, tls.clone()));
+    }
     let (links, accepted_links) = mpsc::channel(1);
     background.spawn(peers::serve_links(node.replication().clone(), running.frontend.clone(), accepted_links));
     let connections = Connections::new(grpc_listener, table("grpc", Protocol::Http2, connections_max));
@@ -106,6 +114,7 @@ pub async fn run(
         node = node.replication().node().node_id,
         grpc = %grpc_address,
         http = %http_address,
+        memcached = memcached_address.map(tracing::field::display),
         advertise = address,
         tls = tls.is_some(),
         memory_mib = (config.memory_mib > 0).then_some(config.memory_mib),

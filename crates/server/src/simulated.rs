@@ -26,6 +26,7 @@ pub struct SimulatedNode {
     /// The running node.
     pub node: Arc<ClusterNode>,
     running: Running,
+    memcached: Arc<cirrus_memcached::Service>,
 }
 
 impl SimulatedNode {
@@ -44,13 +45,13 @@ impl SimulatedNode {
         adjust(&mut node_config);
         let node = ClusterNode::start(node_config).await?;
         let running = Running::new(&node, config, Stop::new(), HealthReporter::new())?;
-        Ok(SimulatedNode { node, running })
+        Ok(SimulatedNode { node, memcached: crate::memcached::service(&running.frontend, config), running })
     }
 
     /// Serves connections from clients and other nodes until `shutdown` completes. Then stops in the same steps as a real node.
     pub async fn serve(self, accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>, shutdown: impl Future<Output = ()>) {
         let (clients, connections) = mpsc::unbounded_channel();
-        let accepting = tokio::spawn(accept(self.node, accepted, clients));
+        let accepting = tokio::spawn(accept(self.node, self.memcached, accepted, clients));
         self.running.serve(UnboundedReceiverStream::new(connections), move || accepting.abort(), shutdown).await;
     }
 }
@@ -58,11 +59,12 @@ impl SimulatedNode {
 /// Serves the links of other nodes, and passes all other connections on to `clients`.
 async fn accept(
     node: Arc<ClusterNode>,
+    memcached: Arc<cirrus_memcached::Service>,
     mut accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>,
     clients: mpsc::UnboundedSender<io::Result<Connection>>,
 ) {
     while let Some(stream) = accepted.recv().await {
-        let (clients, node) = (clients.clone(), Arc::clone(&node));
+        let (clients, node, memcached) = (clients.clone(), Arc::clone(&node), memcached.clone());
         tokio::spawn(async move {
             let mut connection = Connection { first: None, stream };
             // If this fails, the other side has closed the connection.
@@ -70,6 +72,8 @@ async fn accept(
                 connection.first = Some(first);
                 match first {
                     LINK_FIRST_BYTE => node.replication().serve_link(connection, None).await,
+                    // A simulated node has one port. HTTP/2 begins with a capital.
+                    b'a'..=b'z' => cirrus_memcached::serve(&memcached, Box::new(connection), &()).await,
                     _ => drop(clients.send(Ok(connection))),
                 }
             }

@@ -36,7 +36,7 @@ pub(crate) fn without_tls(config: &ServerConfig) -> SecurityConfig {
 }
 
 /// Returns the node's settings. With an invitation, first gets its certificate.
-pub(crate) async fn prepare(config: &ServerConfig, listening: [SocketAddr; 2]) -> Result<SecurityConfig, ServeError> {
+pub(crate) async fn prepare(config: &ServerConfig, listening: &[SocketAddr]) -> Result<SecurityConfig, ServeError> {
     let is_named = !config.tls.dir.as_os_str().is_empty();
     let files = config.tls_files();
     let open = listening.iter().find(|address| !address.ip().is_loopback());

@@ -116,6 +116,8 @@ pub(crate) struct ConnectionTable {
 pub(crate) enum Protocol {
     Http1,
     Http2,
+    /// Its clients' pools open connections long before they use them.
+    Memcached,
 }
 
 impl ConnectionTable {
@@ -132,7 +134,11 @@ impl ConnectionTable {
         ConnectionTable {
             protocol,
             most,
-            opening_bytes: if protocol == Protocol::Http2 { HTTP2_OPENING_BYTES } else { u64::MAX },
+            opening_bytes: match protocol {
+                Protocol::Http1 => u64::MAX,
+                Protocol::Http2 => HTTP2_OPENING_BYTES,
+                Protocol::Memcached => 0,
+            },
             timeouts,
             answers,
             open: Mutex::default(),

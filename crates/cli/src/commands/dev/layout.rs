@@ -6,6 +6,9 @@ use std::path::PathBuf;
 use crate::arguments::DevArgs;
 use crate::scheduling::worker_threads;
 
+/// With more nodes, the ranges of ports would overlap.
+const MEMCACHED_NODES_MAX: u16 = 40;
+
 /// One node of a local cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodePlan {
@@ -13,6 +16,7 @@ pub(crate) struct NodePlan {
     /// host:port
     pub(crate) address: String,
     pub(crate) http_address: String,
+    pub(crate) memcached_address: Option<String>,
     pub(crate) log: PathBuf,
     directory: PathBuf,
     /// The addresses of all nodes, which create the cluster together.
@@ -40,6 +44,8 @@ impl NodePlan {
                     node_id: u64::from(number),
                     address: address(args.base_port + number),
                     http_address: address(args.base_port + 80 + number),
+                    memcached_address: (args.nodes <= MEMCACHED_NODES_MAX)
+                        .then(|| address(args.base_port + 40 + number)),
                     log: directory.join("node.log"),
                     directory,
                     join: (1..=args.nodes).map(|number| address(args.base_port + number)).collect(),

@@ -167,7 +167,7 @@ fn prepare_security(args: &mut DevArgs) -> Result<Credentials, CommandError> {
 /// Checks that all ports are free, since an error is easier to understand here than in a node's log.
 fn check_ports(plans: &[NodePlan]) -> Result<(), CommandError> {
     for plan in plans {
-        for address in [&plan.address, &plan.http_address] {
+        for address in [&plan.address, &plan.http_address].into_iter().chain(&plan.memcached_address) {
             TcpListener::bind(address).map_err(|error| {
                 CommandError::local(format!("node {} cannot listen on {address}: {error}", plan.node_id))
             })?;
@@ -193,6 +193,7 @@ fn announce(
                     "node_id": plan.node_id,
                     "address": plan.address,
                     "http_address": plan.http_address,
+                    "memcached_address": plan.memcached_address,
                     "pid": pid,
                     "log": plan.log,
                 })

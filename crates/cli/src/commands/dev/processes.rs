@@ -40,6 +40,11 @@ impl Process {
             .env_remove("CIRRUS_ADVERTISE")
             .env_remove("CIRRUS_JOIN")
             .env_remove("CIRRUS_HTTP_ADVERTISE")
+            .env("CIRRUS_MEMCACHED_LISTEN", plan.memcached_address.as_deref().unwrap_or_default())
+            .env(
+                "CIRRUS_MEMCACHED_ALLOW_FLUSH",
+                std::env::var_os("CIRRUS_MEMCACHED_ALLOW_FLUSH").unwrap_or("true".into()),
+            )
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
             .stderr(log)

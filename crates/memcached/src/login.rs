@@ -1,0 +1,68 @@
+//! Shows a connection's certificate, password or token to the frontend.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use cirrus_frontend::{Authenticated, Credentials, Frontend, Share};
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::Caller;
+use cirrus_tls::Certificate;
+
+/// What a listener knows about a connection. The defaults describe one without TLS.
+pub trait Transport: Sync {
+    /// Whether the connection uses TLS.
+    fn is_encrypted(&self) -> bool {
+        false
+    }
+
+    /// Returns the certificate that TLS has verified.
+    fn certificate(&self) -> Option<&Certificate> {
+        None
+    }
+
+    /// Learns whose connection this is.
+    fn authenticated(&self, _share: Share) {}
+}
+
+impl Transport for () {}
+
+struct Login<'t>(&'t dyn Transport, Option<Vec<u8>>);
+
+/// `secret` is `ACCOUNT PASSWORD` or `_token TOKEN`. Without one, the caller is that of the certificate, or anonymous.
+pub(crate) async fn log_in(
+    frontend: &Frontend,
+    transport: &dyn Transport,
+    secret: Option<&[u8]>,
+) -> Result<Authenticated, Failure> {
+    let header = secret.map(|secret| match secret.strip_prefix(b"_token ") {
+        Some(token) => [b"Bearer ", token].concat(),
+        None => {
+            let pair = Vec::from_iter(secret.splitn(2, |byte| *byte == b' ')).join(&b':');
+            format!("Basic {}", BASE64_STANDARD.encode(pair)).into_bytes()
+        }
+    });
+    frontend
+        .authenticate(&Login(transport, header), "memcached")
+        .await
+        .inspect(|client| transport.authenticated(client.share()))
+}
+
+impl Credentials for Login<'_> {
+    fn is_encrypted(&self) -> bool {
+        self.0.is_encrypted()
+    }
+
+    fn certificate(&self) -> Option<&Certificate> {
+        self.0.certificate()
+    }
+
+    fn authorization(&self) -> Option<&[u8]> {
+        self.1.as_deref()
+    }
+
+    fn stated_node_id(&self) -> Option<&[u8]> {
+        None
+    }
+
+    fn forwarded_caller(&self) -> Result<Option<Caller>, Failure> {
+        Ok(None)
+    }
+}

@@ -1,0 +1,43 @@
+//! The answers to `stats` and `version`.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// Clients choose their commands by the number at the beginning.
+pub(crate) const VERSION: &str = concat!("1.6.0-cirrus-", env!("CARGO_PKG_VERSION"));
+
+/// What this node has served since its start.
+#[derive(Default)]
+pub(crate) struct Statistics {
+    started_at_ms: u64,
+    pub(crate) opened: AtomicU64,
+    pub(crate) closed: AtomicU64,
+    pub(crate) hits: AtomicU64,
+    pub(crate) misses: AtomicU64,
+    pub(crate) sets: AtomicU64,
+}
+
+impl Statistics {
+    pub(crate) fn new(started_at_ms: u64) -> Self {
+        Statistics { started_at_ms, ..Default::default() }
+    }
+
+    pub(crate) fn report(&self, now_ms: u64) -> String {
+        let [closed, opened, hits, misses, sets] =
+            [&self.closed, &self.opened, &self.hits, &self.misses, &self.sets].map(|count| count.load(Relaxed));
+        let figures = [
+            ("pid", std::process::id().into()),
+            ("uptime", now_ms.saturating_sub(self.started_at_ms) / 1000),
+            ("time", now_ms / 1000),
+            ("curr_connections", opened.saturating_sub(closed)),
+            ("total_connections", opened),
+            ("cmd_get", hits + misses),
+            ("cmd_set", sets),
+            ("get_hits", hits),
+            ("get_misses", misses),
+        ];
+        figures.map(|(name, figure)| format!("STAT {name} {figure}\r\n")).concat()
+            + "STAT version "
+            + VERSION
+            + "\r\nEND"
+    }
+}
