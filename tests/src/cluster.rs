@@ -98,6 +98,7 @@ pub struct TestCluster {
 struct Node {
     listen: SocketAddr,
     http: SocketAddr,
+    memcached: SocketAddr,
     /// Sockets that reserve the node's ports, so that no other test takes them while the node is down.
     _reserved: Vec<UdpSocket>,
     directory: PathBuf,
@@ -113,9 +114,20 @@ impl Node {
     fn prepare(parent: &Path, node_id: u64) -> Result<Node> {
         let directory = parent.join(format!("node-{node_id}"));
         let log = directory.with_extension("log");
-        let ([listen, http], _reserved) = reserve_ports()?;
+        let ([listen, http, memcached], _reserved) = reserve_ports()?;
         let binary = cirrus_binary()?;
-        Ok(Node { listen, http, _reserved, directory, log, process: None, paused: false, binary, flags: Vec::new() })
+        Ok(Node {
+            listen,
+            http,
+            memcached,
+            _reserved,
+            directory,
+            log,
+            process: None,
+            paused: false,
+            binary,
+            flags: Vec::new(),
+        })
     }
 }
 
@@ -228,6 +240,7 @@ impl TestCluster {
         command.args(["--shards", &self.options.shards.to_string()]);
         command.args(["--expect", &everyone.len().to_string(), "--join", &everyone.join(",")]);
         command.envs(self.options.timeouts.of_nodes()?.iter().copied()).envs(self.options.environment.clone());
+        command.env("CIRRUS_MEMCACHED_LISTEN", node.memcached.to_string());
         if self.options.faults {
             command.envs(faults::environment(&node.directory)?);
         }
@@ -308,6 +321,11 @@ impl TestCluster {
     /// Returns a node's HTTP address.
     pub fn http_address(&self, node_id: u64) -> Result<SocketAddr> {
         Ok(self.of(node_id)?.http)
+    }
+
+    /// Returns the address at which a node speaks memcached's protocols.
+    pub fn memcached_address(&self, node_id: u64) -> Result<SocketAddr> {
+        Ok(self.of(node_id)?.memcached)
     }
 
     /// Returns the gRPC addresses of all nodes.

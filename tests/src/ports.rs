@@ -15,13 +15,13 @@ pub(crate) fn reserve_port(port: u16) -> Option<UdpSocket> {
     UdpSocket::bind(address).ok().filter(|_| TcpListener::bind(address).is_ok())
 }
 
-/// Returns two addresses on free TCP ports, and the sockets that reserve them.
-pub fn reserve_ports() -> Result<([SocketAddr; 2], Vec<UdpSocket>)> {
+/// Returns addresses on free TCP ports, and the sockets that reserve them.
+pub fn reserve_ports<const N: usize>() -> Result<([SocketAddr; N], Vec<UdpSocket>)> {
     let mut reserved = Vec::new();
     for _ in 0..10_000 {
         reserved.extend(reserve_port(rand::rng().random_range(PORTS)));
-        if let [first, second] = &reserved[..] {
-            return Ok(([first.local_addr()?, second.local_addr()?], reserved));
+        if let Ok(addresses) = reserved.iter().map(UdpSocket::local_addr).collect::<Result<Vec<_>, _>>()?.try_into() {
+            return Ok((addresses, reserved));
         }
     }
     bail!("no free ports in {PORTS:?}")

@@ -4,6 +4,7 @@ mod a_python_program_counts_through_a_failover;
 mod http_conditions_and_ranges_follow_the_standard;
 mod keys_and_procedures_over_http;
 mod live_queries_stay_current;
+mod memcached_clients_use_the_same_keys;
 mod pages_can_use_the_whole_api;
 mod python_client_by_reflection;
 mod the_pages_for_clients_are_true;

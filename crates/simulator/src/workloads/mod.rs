@@ -10,6 +10,7 @@
 //! | `watchers` | watches counters | that each change arrives once, in order |
 //! | `live` | keeps live queries open | that their results are whole, never go back, and end up current |
 //! | `connections` | runs transactions that span requests, rollouts, and queries over all users | that each takes effect once, or not at all |
+//! | `memcached` | counts through memcached's protocol | that the node's own retries count nothing twice |
 //! | `post` | sets timers and sends messages | that each takes effect once and in order, also in restores |
 //! | `disaster` | destroys a majority, and recovers | that the survivors serve, and have the data |
 
@@ -21,6 +22,7 @@ mod disaster;
 mod key_ring;
 mod ledger;
 mod live;
+mod memcached;
 mod post;
 mod roles;
 mod spare;
@@ -91,6 +93,7 @@ impl Workloads {
             others.push(spawn_local(watchers::run(client.clone(), site.clone())));
             others.push(spawn_local(live::start(client, site).await?));
             others.push(spawn_local(connections::start(client, site).await?));
+            others.push(spawn_local(memcached::run(config.connector.clone(), site.clone())));
             others.push(post::start(client, site).await?);
         }
         let key_ring =

@@ -1,0 +1,90 @@
+//! memcached's protocols reach the keys of gRPC, under the same roles, and a change of leader is invisible to their connections.
+
+use anyhow::{Result, ensure};
+use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::outcome::TestResult;
+use cirrus_tests::wait::PATIENCE;
+use cirrus_tests::writers::Writers;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+/// Sends lines, and returns all that the node answers. `|` stands for a line end.
+async fn exchange(address: std::net::SocketAddr, lines: &str) -> Result<String> {
+    let (mut stream, mut replies) = (TcpStream::connect(address).await?, String::new());
+    stream.write_all(lines.replace('|', "\r\n").as_bytes()).await?;
+    stream.shutdown().await?;
+    tokio::time::timeout(PATIENCE, stream.read_to_string(&mut replies)).await??;
+    Ok(replies.replace("\r\n", "|"))
+}
+
+async fn start(config: &str) -> Result<TestCluster> {
+    TestCluster::start(ClusterOptions { nodes: 1, shards: 2, config: config.to_owned(), ..Default::default() }).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replies_are_those_of_memcached() -> TestResult {
+    let cluster = start("").await?;
+    let address = cluster.memcached_address(1)?;
+    for (lines, replies) in [
+        ("replace a 0 0 1|x|add a 7 0 1|b|add a 0 0 1|x|", "NOT_STORED|STORED|NOT_STORED|"),
+        ("append a 0 -1 1 noreply|c|prepend a 0 0 1|a|get none a|", "STORED|VALUE a 7 3|abc|END|"),
+        ("cas a 0 0 1 0|x|cas none 0 0 1 1|x|delete noreply|", "EXISTS|NOT_FOUND|NOT_FOUND|"),
+        ("incr a 1|", "CLIENT_ERROR cannot increment or decrement non-numeric value|"),
+        (
+            "set n 0 0 20|18446744073709551615|incr n 3|decr n 9|gat -1 n|incr n 1|",
+            "STORED|2|0|VALUE n 0 1|0|END|NOT_FOUND|",
+        ),
+        ("set e 0 2592000 0||touch e 2592001|get e|", "STORED|TOUCHED|END|"),
+        ("mg YQ== b s v f t k Ox|mg none q|mg none|mn|", "VA 3 s3 f7 t-1 kYQ== b Ox|abc|EN|MN|"),
+        ("ma c|ma c N0 J5 q|ma c MD D2 v|ms c 1 ME|x|md c C0|md c|", "NF|VA 1|3|NS|EX|HD|"),
+    ] {
+        assert_eq!(exchange(address, lines).await?, replies, "{lines}");
+    }
+    let cas = exchange(address, "mg a c|").await?.replace("HD c", "cas a 0 0 3 ") + "new|";
+    assert_eq!(exchange(address, &cas.repeat(2)).await?, "STORED|EXISTS|");
+    assert!(exchange(address, "flush_all|").await?.contains("flush_all not allowed"));
+    assert_eq!(cluster.client(true).await?.get("a").await?, Some("new".into()));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_value_is_never_run_and_a_flush_stays_within_its_user() -> TestResult {
+    let cluster = start("[memcached]\nuser = 'cache'\nallow_flush = true\n").await?;
+    let (address, client) = (cluster.memcached_address(1)?, cluster.client(true).await?);
+    client.put("a", "other").await?;
+    client.put("{cache}a", "item").await?;
+    for lines in [
+        "set k 0 0 9223372036854775808|flush_all|".to_owned(),
+        "set two words 0 0 11||flush_all|".to_owned(),
+        "set k 0 0 0|xxflush_all|".to_owned(),
+        "ms k 9 Z|flush_all|".to_owned(),
+        "incr a 1 noreply|flush_all|".to_owned(),
+        "POST / HTTP/1.1|Host: x||flush_all|".to_owned(),
+        format!("set k 0 0 1100000|{}|", "flush_all|".repeat(100_000)),
+        "x".repeat(1 << 20),
+    ] {
+        let replies = exchange(address, &lines).await?;
+        assert!(replies.contains("_ERROR ") && replies.matches('|').count() == 1, "{lines:.50}: {replies}");
+    }
+    assert_eq!(exchange(address, "mg a v|flush_all|mg a v|").await?, "VA 4|item|OK|EN|");
+    assert_eq!(client.get("a").await?, Some("other".into()));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_killed_leader_fails_no_command_on_another_node_and_repeats_none() -> TestResult {
+    let mut cluster = TestCluster::start(ClusterOptions::failover(1)).await?;
+    let leader = cluster.leader_of_shard(1).await?;
+    let address = cluster.memcached_address(leader % 3 + 1)?;
+    let writers = Writers::start(16, move |_, _| async move {
+        let reply = exchange(address, "ma n N0 J1|").await?;
+        ensure!(reply == "HD|", "{reply:?}");
+        Ok(())
+    });
+    writers.wait_for(200).await?;
+    cluster.kill9(leader).await?;
+    writers.wait_for(200).await?;
+    let count = writers.end().await?.count();
+    assert_eq!(exchange(address, "incr n 0|").await?, format!("{count}|"));
+    Ok(())
+}
