@@ -11,6 +11,8 @@ use mlua::chunk::Compiler;
 
 /// Maximum number of places in a source that may join strings during compilation. In total, they produce at most 4 MiB.
 const JOINS_MAX: usize = 1024;
+/// Constants in strings with embedded expressions are joined whatever their size. They may produce this much at most.
+const EMBEDDED_BYTES_MAX: usize = 16 << 20;
 
 /// Luau obeys comments such as `--!optimize 2` only before the first statement. Inserting this empty statement before the source's first
 /// line therefore disables them. It compiles to nothing.
@@ -32,7 +34,8 @@ pub fn bytecode(source: &[u8], levels: Levels) -> mlua::Result<Vec<u8>> {
         let message = format!("{line}: @native is not supported, nor are strings and comments that contain it");
         return Err(mlua::Error::SyntaxError { message, incomplete_input: false });
     }
-    let optimization = if joins(source) > JOINS_MAX { 0 } else { levels.optimization };
+    let optimization =
+        if joins(source) > JOINS_MAX || embedded_bytes(source) > EMBEDDED_BYTES_MAX { 0 } else { levels.optimization };
     // Omit type information, since only native code would use it.
     let compiler =
         Compiler::new().set_optimization_level(optimization).set_debug_level(levels.debug).set_type_info_level(0);
@@ -62,6 +65,12 @@ fn joins(source: &[u8]) -> usize {
     operators + memchr::memchr_iter(b'`', source).count() / 2
 }
 
+/// Returns an upper bound on what embedded expressions can add: each begins with a brace, and may name a constant as long as the source.
+fn embedded_bytes(source: &[u8]) -> usize {
+    let Some((first, last)) = memchr::memchr(b'`', source).zip(memchr::memrchr(b'`', source)) else { return 0 };
+    memchr::memchr_iter(b'{', &source[first..last]).count() * source.len()
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -86,6 +95,12 @@ mod tests {
             let compiled = bytecode(source.as_bytes(), LEVELS).unwrap();
             assert!(compiled.len() < 4_000_000, "{} bytes", compiled.len());
         }
+    }
+
+    #[test]
+    fn a_long_constant_is_not_embedded_by_the_hundred() {
+        let source = format!("local a = {:?} return `{}`", "x".repeat(200_000), "{a}".repeat(200));
+        assert!(bytecode(source.as_bytes(), LEVELS).unwrap().len() < 400_000);
     }
 
     /// With inlining, compiling this used 16 GB.
