@@ -20,6 +20,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "cirrus/v1/sql.proto",
         "cirrus/v1/changes.proto",
         "cirrus/v1/live.proto",
+        "cirrus/v1/redis.proto",
         "cirrus/v1/history.proto",
         "cirrus/v1/backups.proto",
         "cirrus/v1/access.proto",
@@ -37,8 +38,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ];
     let descriptors = protox::compile(files, [&root])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    // Reflection only offers the public API, which consists of the first eleven files.
-    let public = protox::compile(&files[..11], [&root])?;
+    // Reflection only offers the public API, which consists of the first twelve files.
+    let public = protox::compile(&files[..12], [&root])?;
     std::fs::write(out.join("cirrus_v1.bin"), public.encode_to_vec())?;
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
     std::fs::write(out.join("request_shapes.rs"), request_shapes::generate(&pool)?)?;
@@ -62,6 +63,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let boxed = [
         "Command.kind.sql_run",
         "Command.kind.change_item",
+        "StoredValue.collection",
         "Command.kind.sql_commit",
         "Reply.kind.sql_run",
         "Query.kind.sql_query_all",

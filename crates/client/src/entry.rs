@@ -19,19 +19,23 @@ pub struct Entry {
     pub expires_at: Option<SystemTime>,
     /// What the writer passed to [`PutOptions::flags`](crate::PutOptions::flags).
     pub flags: u32,
+    /// Scans and watchers also see Redis's collections, whose `value` is empty.
+    pub value_type: cirrus_proto::v1::ValueType,
 }
 
 impl Entry {
     pub(crate) fn from_pair(pair: KeyValuePair) -> Entry {
-        let KeyValuePair { key, value, version, expires_at_ms, flags } = pair;
+        let value_type = pair.value_type();
+        let KeyValuePair { key, value, version, expires_at_ms, flags, .. } = pair;
         // A time beyond what the system can represent never comes.
         let expires_at = UNIX_EPOCH.checked_add(Duration::from_millis(expires_at_ms)).filter(|_| expires_at_ms > 0);
-        Entry { key, value, version, expires_at, flags }
+        Entry { key, value, version, expires_at, flags, value_type }
     }
 
     pub(crate) fn from_answer(key: Bytes, answer: GetResponse) -> Option<Entry> {
         let GetResponse { found, value, version, expires_at_ms, flags } = answer;
-        found.then(|| Entry::from_pair(KeyValuePair { key, value, version, expires_at_ms, flags }))
+        found
+            .then(|| Entry::from_pair(KeyValuePair { key, value, version, expires_at_ms, flags, ..Default::default() }))
     }
 }
 

@@ -88,6 +88,8 @@ reasons! {
     TransactionTooLarge = "TRANSACTION_TOO_LARGE", InvalidArgument, FixRequest;
     /// The value to increment is not a decimal signed 64-bit number.
     NotANumber = "NOT_A_NUMBER", FailedPrecondition, FixRequest;
+    /// The key holds a collection, and the request needs bytes.
+    WrongType = "WRONG_TYPE", FailedPrecondition, FixRequest;
     /// An increment's sum does not fit in a signed 64-bit number.
     IntegerOverflow = "INTEGER_OVERFLOW", OutOfRange, FixRequest;
     /// A condition inside a batch did not hold.

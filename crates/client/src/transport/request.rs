@@ -80,6 +80,7 @@ unary!(write BatchRequest => BatchResponse, "/cirrus.v1.KeyValue/Batch", batch_r
 unary!(write TransactRequest => TransactResponse, "/cirrus.v1.KeyValue/Transact", |request| {
     first_key(transact_key(request))
 });
+unary!(write v1::RedisExecuteRequest => v1::RedisExecuteResponse, "/cirrus.v1.Redis/Execute", |request| Route::Key(&request.key));
 unary!(write CallRequest => CallResponse, "/cirrus.v1.Procedures/Call", |request| Route::Key(&request.key));
 unary!(write UploadLibraryRequest => UploadLibraryResponse, "/cirrus.v1.Procedures/UploadLibrary", |_| Route::Catalog);
 unary!(write DeleteLibraryRequest => DeleteLibraryResponse, "/cirrus.v1.Procedures/DeleteLibrary", |_| Route::Catalog);

@@ -108,7 +108,9 @@ pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
 pub fn pair_to_json(pair: &KeyValuePair, keys_only: bool) -> Value {
     let mut object = Map::new();
     insert_bytes(&mut object, "key", &pair.key);
-    if !keys_only {
+    if pair.value_type() != crate::v1::ValueType::STRING {
+        object.insert("value_type".to_owned(), pair.value_type().name().into());
+    } else if !keys_only {
         insert_bytes(&mut object, "value", &pair.value);
     }
     object.insert("version".to_owned(), Value::from(pair.version));

@@ -1,5 +1,7 @@
 //! Typed values: the arguments and results of procedures.
 
+mod value_type;
+
 use bytes::Bytes;
 
 use crate::v1::lua_value::Kind;

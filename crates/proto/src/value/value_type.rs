@@ -1,0 +1,27 @@
+//! Names what a key holds.
+
+use crate::v1::ValueType;
+use crate::{Failure, Reason};
+
+impl ValueType {
+    /// Bytes. Nodes that know no collections leave the type out.
+    pub const STRING: ValueType = ValueType::Unspecified;
+
+    /// Returns the name that Redis's TYPE gives it.
+    pub fn name(self) -> &'static str {
+        ["string", "list", "hash", "set", "zset", "stream"][self as usize]
+    }
+
+    /// Checks that a key holds bytes.
+    ///
+    /// # Errors
+    /// WRONG_TYPE.
+    #[inline]
+    pub fn check_is_string(self) -> Result<(), Failure> {
+        if self == ValueType::STRING {
+            return Ok(());
+        }
+        let message = format!("the key holds a {}, which only Redis's commands can use", self.name());
+        Err(Failure::new(Reason::WrongType, message).with("value_type", self.name()))
+    }
+}
