@@ -51,6 +51,7 @@ fn run(command: &Command, tx: &mut Transaction<'_>) -> Result<reply::Kind, Failu
         Some(
             Kind::Call(_)
             | Kind::ReadCall(_)
+            | Kind::Redis(_)
             | Kind::Lock(_)
             | Kind::Release(_)
             | Kind::UploadLibrary(_)

@@ -17,7 +17,7 @@
 //! - A command that fails leaves its transaction as it found it.
 //! - An expired value is treated as missing everywhere: in reads, conditions, comparisons and increments.
 //! - `TABLE_EXPIRY` has exactly one key for each value with an expiry, and [`ShardHead::expiring_values`] counts them. If the count is 0,
-//!   an unconditional put reads nothing.
+//!   an unconditional put reads nothing, unless the shard has [`collections`] with pages.
 //! - Every written value gets the shard's next revision as its version, so no two writes to a key have the same version. That also holds
 //!   for writes that a restore or a recovery has lost ([`revisions`]), and for those of other shards' [`transactions`].
 //! - A request with an id takes effect at most once while the client's session is kept ([`sessions`]).
@@ -34,9 +34,11 @@
 //! Next, read the shard executor in `cirrus-replication`, which proposes the effects.
 
 pub mod archiving;
+pub mod collections;
 mod commands;
 pub mod erasures;
 mod evaluate;
+mod key_scope;
 mod number;
 mod queries;
 mod reads;
@@ -59,6 +61,7 @@ pub use commands::scope::Scope;
 pub use commands::sql::{named_database, statements};
 pub use commands::{databases, describe, keys, slots_of_command};
 pub use evaluate::evaluate;
+pub use key_scope::{AnyKey, KeyScope};
 pub use number::parse_integer;
 pub use queries::{QueryDescription, Source, describe_query, footprint_of_query, slots_of_query};
 pub use reads::{get, shard_scan};
@@ -67,7 +70,8 @@ pub use state::expiry::ExpiryCheck;
 pub use state::head::{Guard, Moment, ShardHead};
 pub use state::memory::MemoryView;
 pub use state::overlay::{Overlaid, Overlay};
-pub use state::transaction::{Savepoint, Transaction, Value};
+pub use state::transaction::{Savepoint, Transaction};
+pub use state::value::Value;
 pub use state::view::{View, ViewError, Visit};
 pub use state::{effect, revisions};
 pub use validate::validate;

@@ -22,7 +22,7 @@ const SKIPPED_KEYS_MAX: usize = 10_000;
 /// A page ends once it has looked at this many bytes, even if it returns none of them.
 const VISITED_BYTES_MAX: usize = 16 << 20;
 
-/// Returns the value of a key. Fails with `KEY_EMPTY` or `KEY_TOO_LARGE`.
+/// Returns the value of a key. Fails with `KEY_EMPTY`, `KEY_TOO_LARGE` or `WRONG_TYPE`.
 pub fn get(
     view: &dyn View,
     expiry: &ExpiryCheck,
@@ -44,7 +44,7 @@ pub fn get(
             break;
         }
     }
-    Ok(get_response(found))
+    Ok(get_response(found.map(crate::Value::into_string).transpose()?))
 }
 
 /// Returns one page of a shard's live (not expired) pairs in `[start, end)`. If `end` is empty, the range extends to the last key.
@@ -127,6 +127,7 @@ impl Page {
             version: header.version,
             expires_at_ms: header.expires_at_ms,
             flags: header.flags,
+            value_type: header.collection.map_or(0, |collection| collection.value_type),
         });
         Ok(ControlFlow::Continue(()))
     }

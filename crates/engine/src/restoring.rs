@@ -26,10 +26,10 @@ pub fn load(effect: &Effect, tx: &mut Transaction<'_>) -> Result<(), Failure> {
         return Ok(());
     }
     if effect.table() == Table::Data {
-        let (version, expires_at_ms) = value_of(effect)?.map_or((0, 0), |value| (value.version, value.expires_at_ms));
-        let replaced = if tx.head().expiring_values == 0 { None } else { tx.stored(&key)? };
-        tx.move_expiry(&key, replaced.map_or(0, |value| value.expires_at_ms), expires_at_ms);
-        continue_above(version, tx)?;
+        let value = value_of(effect)?.unwrap_or_default();
+        let replaced = if tx.head().has_dependent_entries() { tx.stored(&key)? } else { None };
+        tx.move_dependent_entries(&key, replaced.as_ref(), value.expires_at_ms, value.page_set());
+        continue_above(value.version, tx)?;
     }
     tx.write_unlimited(effect.table(), key, stored);
     Ok(())
@@ -77,10 +77,11 @@ pub fn publish(user: &[u8], token: u64, keys: &[Effect], tx: &mut Transaction<'_
         if routing_key(&effect.key) != user {
             return Err(Failure::invalid_field("keys", "must all have the user as their routing key"));
         }
-        match (value_of(effect)?.filter(|value| tx.is_live(value)), tx.get(&effect.key)?) {
+        match (value_of(effect)?.filter(|value| tx.is_live(value)), tx.get_any(&effect.key)?) {
             (Some(restored), Some(present)) if restored.has_contents_of(&present) => {}
-            (Some(Value { value, expires_at_ms, flags, .. }), _) => {
-                tx.put(Bytes::clone(&effect.key), value, expires_at_ms, flags)?;
+            (Some(mut restored), _) => {
+                crate::collections::adopt_staged(user, token, &mut restored, tx)?;
+                tx.put_any(Bytes::clone(&effect.key), restored)?;
             }
             (None, _) => drop(tx.delete(&effect.key)?),
         }

@@ -61,10 +61,15 @@ pub(crate) fn change(command: &ChangeItem, tx: &mut Transaction<'_>) -> Result<I
         value: command.value.clone(),
         flags: command.flags,
         expires_at_ms: expiry(exptime, now_ms),
-        version: 0,
+        ..Value::default()
     };
-    let found = if is_blind(command) { None } else { tx.get(&command.key)? };
+    let found = match mode {
+        _ if is_blind(command) => None,
+        Mode::Delete => tx.get_any(&command.key)?,
+        _ => tx.get(&command.key)?,
+    };
     let Value { value, flags, expires_at_ms, .. } = match (mode, found, command.initial_exptime) {
+        (Mode::Unspecified, ..) => return Err(Failure::invalid_field("mode", "must be set")),
         (Mode::Add, Some(_), _) => return only(Status::NotStored),
         (_, Some(old), _) if command.cas.is_some_and(|cas| cas != old.version) => return only(Status::Exists),
         (Mode::Set | Mode::Replace, None, _) if command.cas.is_some() => return only(Status::NotFound),

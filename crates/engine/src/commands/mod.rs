@@ -5,7 +5,7 @@
 //! | file | commands |
 //! | --- | --- |
 //! | `single_key`, `batch`, `transact`, `item` | the key-value commands, together with the code that evaluates them |
-//! | `call` | procedure calls |
+//! | `call`, `redis` | procedure calls, and Redis's commands |
 //! | `sql` | changes to databases |
 //! | `definitions` | changes to libraries, schedules and schemas |
 //! | `timers` | what runs and changes timers and messages |
@@ -19,6 +19,7 @@ pub(crate) mod description;
 mod internal;
 pub(crate) mod item;
 pub(crate) mod record;
+mod redis;
 pub(crate) mod scope;
 pub(crate) mod single_key;
 pub(crate) mod sql;
@@ -41,6 +42,7 @@ pub fn describe(command: &Command) -> &dyn Description {
         Some(Kind::Put(command)) => command,
         Some(Kind::Delete(command)) => command,
         Some(Kind::Increment(command)) => command,
+        Some(Kind::Redis(command)) => command,
         Some(Kind::ChangeItem(command)) => &**command,
         Some(Kind::Batch(command)) => command,
         Some(Kind::Transact(command)) => command,

@@ -135,13 +135,14 @@ pub(crate) fn put(request: &PutRequest, tx: &mut Transaction<'_>) -> Result<PutR
     if !holds(request.condition.as_ref(), found) {
         return Ok(PutResponse { applied: false, version: found });
     }
-    let version = tx.put_over(stored.as_ref(), key, value, expires_at_ms, request.flags)?;
+    let version =
+        tx.put_over(stored.as_ref(), key, Value { value, expires_at_ms, flags: request.flags, ..Value::default() })?;
     Ok(PutResponse { applied: true, version })
 }
 
 /// Returns the response, and whether the condition held. Without a condition, the second value is true even if the key is missing.
 pub(crate) fn delete(request: &DeleteRequest, tx: &mut Transaction<'_>) -> Result<(DeleteResponse, bool), Failure> {
-    let found = tx.get(&request.key)?;
+    let found = tx.get_any(&request.key)?;
     let version = found.as_ref().map_or(0, |value| value.version);
     let held = holds(request.condition.as_ref(), version);
     let deleted = match &found {
@@ -160,6 +161,7 @@ pub(crate) fn increment(request: &IncrementRequest, tx: &mut Transaction<'_>) ->
     let (number, expires_at_ms, flags) = match live {
         None => (0, tx.expiry_after(request.ttl_ms), 0),
         Some(live) => {
+            live.value_type().check_is_string()?;
             let number = parse_integer(&live.value).ok_or_else(not_a_number)?;
             (number, live.expires_at_ms, live.flags)
         }
@@ -171,14 +173,18 @@ pub(crate) fn increment(request: &IncrementRequest, tx: &mut Transaction<'_>) ->
         )
     })?;
     let text = sum.to_string().into();
-    let version = tx.put_over(stored.as_ref(), request.key.clone(), text, expires_at_ms, flags)?;
+    let version = tx.put_over(
+        stored.as_ref(),
+        request.key.clone(),
+        Value { value: text, expires_at_ms, flags, ..Value::default() },
+    )?;
     Ok(IncrementResponse { value: sum, version })
 }
 
 pub(crate) fn get_response(value: Option<Value>) -> GetResponse {
     match value {
         None => GetResponse::default(),
-        Some(Value { value, version, expires_at_ms, flags }) => {
+        Some(Value { value, version, expires_at_ms, flags, .. }) => {
             GetResponse { found: true, value, version, expires_at_ms, flags }
         }
     }

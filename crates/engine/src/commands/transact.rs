@@ -136,10 +136,12 @@ pub(crate) fn transact(request: &TransactRequest, tx: &mut Transaction<'_>) -> R
 
 fn compare_holds(compare: &Compare, tx: &Transaction<'_>) -> Result<bool, Failure> {
     tx.check_reads()?;
-    let found = tx.get(&compare.key)?;
+    let found = tx.get_any(&compare.key)?;
     let ordering = match (&compare.target, &found) {
         (Some(Target::Version(version)), found) => found.as_ref().map_or(0, |value| value.version).cmp(version),
-        (Some(Target::Value(value)), Some(found)) => found.value.cmp(value),
+        (Some(Target::Value(value)), Some(found)) => {
+            found.value_type().check_is_string().map(|()| found.value.cmp(value))?
+        }
         (Some(Target::Value(_)), None) => return Ok(compare.operator() == Operator::NotEqual),
         (None, _) => return Err(Failure::invalid_field("target", "neither version nor value is set")),
     };

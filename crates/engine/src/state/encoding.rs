@@ -2,7 +2,7 @@
 //!
 //! | table | key | value |
 //! | --- | --- | --- |
-//! | data | the key | `StoredValue` {version, expires_at_ms, flags, value} |
+//! | data | the key | `StoredValue` {version, expires_at_ms, flags, value or collection} |
 //! | expiry | expires_at_ms, 8 bytes big-endian, then the key | empty |
 //!
 //! The expiry is big-endian, so that the index is sorted by time, and the values that expire first are at its start.
@@ -16,15 +16,15 @@ use crate::Value;
 
 /// Encodes a value. Copies it only once, into the buffer that is passed on to the log and the state.
 pub(crate) fn encode_value(value: Value) -> Bytes {
-    let Value { value, version, expires_at_ms, flags } = value;
-    StoredValue { version, expires_at_ms, flags, value }.encode_to_vec().into()
+    let Value { value, version, expires_at_ms, flags, collection } = value;
+    StoredValue { version, expires_at_ms, flags, value, collection }.encode_to_vec().into()
 }
 
 /// Decodes a value. If `stored` is [`Bytes`], this copies nothing, since the value is a slice of it.
 pub(crate) fn decode_value(stored: impl bytes::Buf) -> Result<Value, Failure> {
-    let StoredValue { version, expires_at_ms, flags, value } =
+    let StoredValue { version, expires_at_ms, flags, value, collection } =
         StoredValue::decode(stored).map_err(|error| Failure::internal(format!("a stored value: {error}")))?;
-    Ok(Value { value, version, expires_at_ms, flags })
+    Ok(Value { value, version, expires_at_ms, flags, collection })
 }
 
 /// A `StoredValue` without the value itself. Decoding it skips the value's bytes instead of copying them.
@@ -36,6 +36,15 @@ pub(crate) struct ValueHeader {
     pub(crate) expires_at_ms: u64,
     #[prost(uint32, tag = "3")]
     pub(crate) flags: u32,
+    #[prost(message, optional, tag = "6")]
+    pub(crate) collection: Option<CollectionHeader>,
+}
+
+/// A `StoredCollection` without its elements.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct CollectionHeader {
+    #[prost(int32, tag = "1")]
+    pub(crate) value_type: i32,
 }
 
 pub(crate) fn decode_header(stored: &[u8]) -> Result<ValueHeader, Failure> {
@@ -78,9 +87,9 @@ mod tests {
             expires_at_ms: u64,
             flags: u32,
         ) {
-            let value = Value { value: bytes.into(), version, expires_at_ms, flags };
+            let value = Value { value: bytes.into(), version, expires_at_ms, flags, collection: None };
             let encoded = encode_value(value.clone());
-            prop_assert_eq!(decode_header(&encoded).unwrap(), ValueHeader { version, expires_at_ms, flags });
+            prop_assert_eq!(decode_header(&encoded).unwrap(), ValueHeader { version, expires_at_ms, flags, collection: None });
             prop_assert_eq!(decode_value(encoded).unwrap(), value);
         }
 
@@ -97,7 +106,8 @@ mod tests {
 
     #[test]
     fn a_decoded_value_shares_the_stored_buffer() {
-        let value = Value { value: Bytes::from_static(b"shared"), version: 1, expires_at_ms: 0, flags: 0 };
+        let value =
+            Value { value: Bytes::from_static(b"shared"), version: 1, expires_at_ms: 0, flags: 0, collection: None };
         let encoded = encode_value(value);
         let decoded = decode_value(encoded.clone()).unwrap();
         assert!(encoded.as_ptr_range().contains(&decoded.value.as_ptr()));

@@ -39,6 +39,8 @@ pub struct ShardHead {
     pub lock_buckets: u64,
     /// Number of [commit records](crate::transactions::commits).
     pub commit_records: u32,
+    /// Whether a [collection](crate::collections) has ever had pages here.
+    pub has_page_sets: bool,
     /// The user who is being restored. This is not stored, so it is lost together with the leadership.
     pub guard: Option<Guard>,
 }
@@ -80,6 +82,7 @@ impl ShardHead {
             own_slots: stored.own_slots,
             lock_buckets: stored.lock_buckets,
             commit_records: stored.commit_records,
+            has_page_sets: stored.has_page_sets,
             guard: None,
         })
     }
@@ -96,8 +99,15 @@ impl ShardHead {
             own_slots: self.own_slots,
             lock_buckets: self.lock_buckets,
             commit_records: self.commit_records,
+            has_page_sets: self.has_page_sets,
         };
         effect::put(Table::Meta, Bytes::from_static(Self::KEY), stored.encode_to_vec().into())
+    }
+
+    /// Whether a value may have pages or an entry in the expiry index, so that it must be read before it is replaced.
+    #[inline]
+    pub(crate) fn has_dependent_entries(&self) -> bool {
+        self.expiring_values > 0 || self.has_page_sets
     }
 
     /// Advances the shard's clock, which never goes backwards.

@@ -11,5 +11,6 @@ pub(crate) mod overlay;
 pub(crate) mod per_table;
 pub mod revisions;
 pub(crate) mod transaction;
+pub(crate) mod value;
 pub(crate) mod view;
 mod write_set;

@@ -8,36 +8,18 @@ use cirrus_proto::internal::v1::{Effect, StoredSession, Table};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason, routing};
 
+use super::value::Value;
 use crate::state::bounds::{check_key, check_value};
 use crate::state::encoding::{decode_header, decode_value, encode_value, expiry_key};
 use crate::state::isolated::{IsolatedView, Reach, Replay, Within};
 use crate::state::view::WithErased;
 use crate::state::write_set::WriteSet;
+use crate::tables::collection_keys::PageSet;
 use crate::tables::timer_keys::due_time;
 use crate::{ExpiryCheck, ShardHead, View, Visit};
 
 /// A batch or a transaction may read this many times as much as it may write.
 const READ_PER_WRITTEN_BYTE: usize = 16;
-
-/// A value with its metadata.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Value {
-    /// The bytes that the client stored.
-    pub value: Bytes,
-    /// The shard's revision after the write; never 0.
-    pub version: u64,
-    /// When the value expires, in Unix milliseconds. 0: never.
-    pub expires_at_ms: u64,
-    /// Flags that the shard stores for the client, but does not interpret.
-    pub flags: u32,
-}
-
-impl Value {
-    /// Whether two values differ at most in their versions.
-    pub fn has_contents_of(&self, other: &Value) -> bool {
-        (&self.value, self.expires_at_ms, self.flags) == (&other.value, other.expires_at_ms, other.flags)
-    }
-}
 
 /// A view of the applied state, with the effects in flight and the command's own writes on top.
 ///
@@ -241,22 +223,33 @@ impl<'v> Transaction<'v> {
         Ok(self.writes.scan_over(self.view, table, start, end, visit)?)
     }
 
-    /// Returns the key's value, or `None` if it is missing or expired.
+    /// Returns the key's value, or `None` if it is missing or expired. Fails with `WRONG_TYPE` if it is a collection.
     pub fn get(&self, key: &[u8]) -> Result<Option<Value>, Failure> {
+        self.get_any(key)?.map(Value::into_string).transpose()
+    }
+
+    /// Like [`get`](Self::get), but also returns a collection.
+    pub fn get_any(&self, key: &[u8]) -> Result<Option<Value>, Failure> {
         Ok(self.stored(key)?.filter(|value| self.is_live(value)))
     }
 
     /// Stores a value and returns its version. If `expires_at_ms` is 0, the value never expires. Fails with `KEY_EMPTY`, `KEY_TOO_LARGE`,
     /// `VALUE_TOO_LARGE` or `WRITE_SET_TOO_LARGE`.
     pub fn put(&mut self, key: Bytes, value: Bytes, expires_at_ms: u64, flags: u32) -> Result<u64, Failure> {
-        // The old value is only needed to remove its expiry index entry, which it cannot have if no value has an expiry.
-        let replaced = if self.head.expiring_values == 0 || self.is_remote(&key) { None } else { self.stored(&key)? };
-        self.put_over(replaced.as_ref(), key, value, expires_at_ms, flags)
+        self.put_any(key, Value { value, expires_at_ms, flags, ..Value::default() })
+    }
+
+    /// Like [`put`](Self::put), but also stores a collection. Ignores the value's own version.
+    pub fn put_any(&mut self, key: Bytes, value: Value) -> Result<u64, Failure> {
+        // Another shard knows what it has stored, but not what this transaction has written in between.
+        let is_known = || !self.is_remote(&key) || self.writes.get(Table::Data, &key).is_some();
+        let replaced = if self.head.has_dependent_entries() && is_known() { self.stored(&key)? } else { None };
+        self.put_over(replaced.as_ref(), key, value)
     }
 
     /// Removes a key. Returns its value, or `None` if it was missing or expired.
     pub fn delete(&mut self, key: &[u8]) -> Result<Option<Value>, Failure> {
-        let previous = self.get(key)?;
+        let previous = self.get_any(key)?;
         if let Some(previous) = &previous {
             self.remove_value(Bytes::copy_from_slice(key), previous)?;
         }
@@ -356,22 +349,14 @@ impl<'v> Transaction<'v> {
 
     /// Stores a value in place of `replaced`. The caller must pass the stored value even if it has expired, since its expiry index entry
     /// must be removed.
-    pub(crate) fn put_over(
-        &mut self,
-        replaced: Option<&Value>,
-        key: Bytes,
-        value: Bytes,
-        expires_at_ms: u64,
-        flags: u32,
-    ) -> Result<u64, Failure> {
+    pub(crate) fn put_over(&mut self, replaced: Option<&Value>, key: Bytes, value: Value) -> Result<u64, Failure> {
         check_key(&key, &self.limits)?;
-        check_value(&value, &self.limits)?;
+        check_value(&value.value, &self.limits)?;
         self.note_change(&key)?;
-        let version = self.head.revision + 1;
-        let encoded = encode_value(Value { value, version, expires_at_ms, flags });
-        self.write(Table::Data, key.clone(), encoded)?;
+        let (version, expires_at_ms, page_set) = (self.head.revision + 1, value.expires_at_ms, value.page_set());
+        self.write(Table::Data, key.clone(), encode_value(Value { version, ..value }))?;
         self.head.revision = version;
-        self.move_expiry(&key, replaced.map_or(0, |value| value.expires_at_ms), expires_at_ms);
+        self.move_dependent_entries(&key, replaced, expires_at_ms, page_set);
         Ok(version)
     }
 
@@ -379,14 +364,14 @@ impl<'v> Transaction<'v> {
     pub(crate) fn remove_value(&mut self, key: Bytes, stored: &Value) -> Result<(), Failure> {
         self.note_change(&key)?;
         self.remove(Table::Data, key.clone())?;
-        self.move_expiry(&key, stored.expires_at_ms, 0);
+        self.move_dependent_entries(&key, Some(stored), 0, 0);
         Ok(())
     }
 
     /// Removes a value in a sweep. Does not check the write-set limit, since a sweep stops before its write set grows too large.
     pub(crate) fn sweep_value(&mut self, key: Bytes, expired: &Value) {
         self.write_unlimited(Table::Data, key.clone(), None);
-        self.move_expiry(&key, expired.expires_at_ms, 0);
+        self.move_dependent_entries(&key, Some(expired), 0, 0);
     }
 
     /// Writes data that the command did not ask for, such as session records. Its size counts towards the write set, but the write never
@@ -434,6 +419,23 @@ impl<'v> Transaction<'v> {
 
     pub(crate) fn take_admitted(&mut self) -> Option<Admitted> {
         self.admitted.take()
+    }
+
+    /// Updates the expiry index after a key has got a value with this expiry and these pages, and leaves its old pages to a sweep.
+    #[inline]
+    pub(crate) fn move_dependent_entries(
+        &mut self,
+        key: &Bytes,
+        old: Option<&Value>,
+        expires_at_ms: u64,
+        page_set: u64,
+    ) {
+        self.move_expiry(key, old.map_or(0, |old| old.expires_at_ms), expires_at_ms);
+        self.head.has_page_sets |= page_set != 0;
+        if let Some(unused) = old.map(Value::page_set).filter(|old| ![0, page_set].contains(old)) {
+            let record = PageSet::new(routing::routing_key(key), unused).record_key();
+            self.write_unlimited(Table::Sql, record, Some(Bytes::from_static(&[0; 8])));
+        }
     }
 
     /// Updates the expiry index after a value was written. Does not check the write-set limit, so that it cannot fail after that write.

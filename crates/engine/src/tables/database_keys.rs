@@ -140,7 +140,7 @@ fn escape(into: &mut Vec<u8>, text: &[u8]) {
     }
 }
 
-fn unescape_borrowed(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
+pub(super) fn unescape_borrowed(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
     match bytes.split_at(bytes.iter().position(|byte| *byte == 0)?) {
         (text, [0, END, rest @ ..]) => Some((text.into(), rest)),
         _ => unescape(bytes).map(|(text, rest)| (text.into(), rest)),

@@ -3,6 +3,7 @@
 //! Splits, encryption, backups, restores, erasures, quotas and the history all go by these descriptions. A table without one does not
 //! compile.
 
+pub mod collection_keys;
 mod database_id;
 pub mod database_keys;
 pub(crate) mod stash_keys;
@@ -14,6 +15,7 @@ use cirrus_proto::internal::v1::{Command, Effect, SecurityRecord, Table};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::SlotRange;
 
+use self::collection_keys::{PageSet, is_collection_entry};
 pub use self::database_id::DatabaseId;
 use crate::schedules::name_of_progress;
 use crate::sessions::is_reply_key;
@@ -47,7 +49,7 @@ pub enum Ownership {
 pub enum UserData {
     /// Keys with their values.
     Keys,
-    /// The entries and pages of databases, and behind them timers and messages.
+    /// The entries and pages of databases, and behind them timers, messages and the pages of collections.
     Databases,
 }
 
@@ -189,6 +191,9 @@ pub fn owner_of(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'_, [u
         UserData::Databases if timer_keys::is_timer_entry(table, key) => {
             timer_keys::user_of_key(key).filter(|_| with_pages).map(Cow::Owned)
         }
+        UserData::Databases if is_collection_entry(table, key) => {
+            PageSet::parse(key).filter(|_| with_pages).map(|(set, _)| set.user)
+        }
         UserData::Databases => database_keys::user_of_key(key, with_pages),
     }
 }
@@ -208,6 +213,9 @@ pub fn slot_of(table: Table, key: &[u8]) -> Option<SlotRange> {
         UserData::Keys => Some(SlotRange::of_key(key)),
         UserData::Databases if timer_keys::is_timer_entry(table, key) => {
             timer_keys::user_of_key(key).map(|user| SlotRange::of_key(&user))
+        }
+        UserData::Databases if is_collection_entry(table, key) => {
+            PageSet::parse(key).map(|(set, _)| SlotRange::of_key(&set.user))
         }
         UserData::Databases => database_keys::slot_of_key(key),
     }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use cirrus_proto::internal::v1::{Lock, Table};
 use cirrus_proto::routing::{key_of_user, routing_key};
 
+use crate::tables::collection_keys::is_collection_entry;
 use crate::tables::owner_of;
 use crate::tables::timer_keys::is_timer_entry;
 
@@ -70,8 +71,8 @@ pub(super) fn lock_name(table: Table, key: &[u8]) -> Option<Cow<'_, [u8]>> {
         return Some(routing_key(key).into());
     }
     let owner = owner_of(table, key, true)?;
-    // The owner of a timer is a routing key already.
-    let needs_tag = owner.contains(&b'}') && !is_timer_entry(table, key);
+    // The owner of a timer or a collection is a routing key already.
+    let needs_tag = owner.contains(&b'}') && !is_timer_entry(table, key) && !is_collection_entry(table, key);
     Some(if needs_tag { lock_name_of_user(&owner).into_owned().into() } else { owner })
 }
 

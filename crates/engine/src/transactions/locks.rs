@@ -26,6 +26,11 @@ pub(super) fn bucket_of(user: &[u8]) -> u8 {
     (slot(user) % u16::from(RANGES)) as u8
 }
 
+/// Whether one of these buckets is the one that would hold a user's lock.
+pub(crate) fn may_be_locked(user: &[u8], buckets: u64) -> bool {
+    buckets >> bucket_of(user) & 1 == 1
+}
+
 fn key(bucket: u8) -> Bytes {
     [PREFIX, &[bucket]].concat().into()
 }

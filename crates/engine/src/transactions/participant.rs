@@ -8,10 +8,12 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
     Effect, Lock, LockReceipt, Locked, LockedUser, Release, RemoteRead, StoredDatabase, StoredLock, Table,
 };
+use cirrus_proto::v1::SlotRange;
 use prost::Message as _;
 
 use super::footprint::lock_name;
 use super::locks;
+use crate::tables::collection_keys::PageSet;
 use crate::tables::database_keys::{database_of_entry, database_of_page, page_key, page_prefix};
 use crate::tables::owner_of;
 use crate::{Transaction, effect, restoring};
@@ -19,6 +21,8 @@ use crate::{Transaction, effect, restoring};
 /// A database's entry comes with this much of its first pages, in bytes, and a page with this much of the following ones.
 const FIRST_PAGES_BYTES: usize = 64 << 10;
 const NEXT_PAGES_BYTES: usize = 256 << 10;
+/// A collection's page comes with the others in its block of this many.
+const COLLECTION_PAGES: u64 = 64;
 /// A range ends once it has this many bytes, or the read has looked at that many.
 const RANGE_BYTES: usize = 512 << 10;
 const VISITED_BYTES_MAX: usize = 16 << 20;
@@ -88,6 +92,12 @@ impl Reader<'_, '_> {
         self.add(table, key.clone(), value.clone());
         if table != Table::Sql {
             return Ok(());
+        }
+        if let Some((set, Some(number))) = PageSet::parse(key) {
+            let first = number - number % COLLECTION_PAGES;
+            let end = Some(set.page_key(first.saturating_add(COLLECTION_PAGES)));
+            let (slots, user) = (Some(SlotRange::of_key(&set.user)), Bytes::copy_from_slice(&set.user));
+            return self.range(&RemoteRead { key: set.page_key(first), end, slots, user, table: read.table });
         }
         if let Some(id) = database_of_entry(key) {
             let entry = StoredDatabase::decode(value).map_err(Failure::internal)?;

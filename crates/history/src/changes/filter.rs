@@ -178,8 +178,9 @@ impl Filter {
 }
 
 pub(crate) fn pair_of(key: Bytes, value: cirrus_engine::Value) -> KeyValuePair {
-    let cirrus_engine::Value { value, version, expires_at_ms, flags } = value;
-    KeyValuePair { key, value, version, expires_at_ms, flags }
+    let value_type = value.value_type().into();
+    let cirrus_engine::Value { value, version, expires_at_ms, flags, .. } = value;
+    KeyValuePair { key, value, version, expires_at_ms, flags, value_type }
 }
 
 fn parse_procedure(text: &str) -> Result<(String, Option<u64>, Option<String>), Failure> {

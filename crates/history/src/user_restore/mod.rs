@@ -1,7 +1,7 @@
 //! Returns users to a past moment, or copies them, while the cluster serves.
 //!
 //! Nothing lists a user's keys, so this node finds them by scanning the shard, and keeps its list current from the log. For each user, it
-//! 1. stages the pages of the databases that differ,
+//! 1. stages the pages of the databases and collections that differ,
 //! 2. asks the leader to notice changes to the user (the guard), and reads the log up to there,
 //! 3. publishes the keys and switches the databases, in one log entry. If the leader has noticed a change, it begins again at step 2.
 //!
@@ -46,6 +46,13 @@ const PRESENT: Moment = Moment { at_ms: u64::MAX, before: None };
 struct Present {
     excerpt: Excerpt,
     cursors: Vec<LogCursor>,
+}
+
+/// What has been staged under one token.
+#[derive(Default)]
+struct Staged {
+    databases: BTreeSet<DatabaseId>,
+    page_sets: BTreeSet<u64>,
 }
 
 fn target(user: &UserToRestore) -> &Bytes {
@@ -220,7 +227,7 @@ impl UserRestore {
         present: &mut Present,
     ) -> Result<UserDifference, Failure> {
         let (difference, _) = wanted.compare(present.excerpt.data(&wanted.user)?, self.cluster.now_ms())?;
-        let (mut tokens, mut staged, mut gives_up) = (vec![new_token()], BTreeSet::new(), None);
+        let (mut tokens, mut staged, mut gives_up) = (vec![new_token()], Staged::default(), None);
         let mut may_have_happened = false;
         loop {
             let Err(failure) = self.attempt_restore(wanted, erasures, present, &tokens, &mut staged).await else {
@@ -233,7 +240,7 @@ impl UserRestore {
                 // A late copy of a command must not touch the pages of the next attempt, so these get another token.
                 (_, Advice::Retry | Advice::RetryElsewhere | Advice::OutcomeUnknown) if has_time => {
                     tokens.insert(0, new_token());
-                    staged.clear();
+                    staged = Staged::default();
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 (reason, _) => {
@@ -260,7 +267,7 @@ impl UserRestore {
         erasures: u32,
         present: &mut Present,
         tokens: &[u64],
-        staged: &mut BTreeSet<DatabaseId>,
+        staged: &mut Staged,
     ) -> Result<(), Failure> {
         let (user, token, moment) = (&wanted.user, tokens[0], wanted.own_moment);
         let take = |step| async move {
@@ -277,11 +284,14 @@ impl UserRestore {
                 .map(drop)
         };
         for id in wanted.missing_databases(present.excerpt.data(user)?)? {
-            if staged.insert(id.clone()) {
+            if staged.databases.insert(id.clone()) {
                 for part in wanted.parts(&id)? {
                     take(Step::Stage(part)).await?;
                 }
             }
+        }
+        for part in wanted.collection_parts(present.excerpt.data(user)?, token, &mut staged.page_sets)? {
+            take(Step::StageCollections(part)).await?;
         }
         let creations_only = wanted.sends_all_keys() && wanted.may_replace;
         take(Step::GuardCreationsOnly(creations_only)).await?;

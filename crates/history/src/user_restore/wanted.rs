@@ -1,13 +1,17 @@
 //! The data that a user should have after a restore, and how it differs from the present data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use cirrus_engine::collections::staged_id;
+use cirrus_engine::tables::collection_keys::{PageSet, is_collection_entry};
 use cirrus_engine::{MemoryView, Value, View, effect, restoring};
 use cirrus_evaluator::databases::database_message;
+use cirrus_proto::internal::v1::StagedCollections;
 use cirrus_proto::internal::v1::{Effect, RestoredDatabase, RestoredUser, StagedPages, StoredDatabase, Table};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::ValueType;
 use cirrus_proto::v1::{DatabaseDifference, KeyDifference, Moment, UserDifference};
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::{DatabaseId, Databases, has_contents_of};
@@ -55,7 +59,7 @@ fn renamed(key: &Bytes, user: &[u8]) -> Bytes {
 
 /// Whether a user has a key or a database.
 pub(super) fn has_data(data: &MemoryView, now_ms: u64) -> bool {
-    data.count(Table::Sql) > 0
+    data.table(Table::Sql).keys().any(|key| !is_collection_entry(Table::Sql, key))
         || data.table(Table::Data).values().any(|stored| !matches!(live_value(Some(stored), now_ms), Ok(None)))
 }
 
@@ -120,6 +124,39 @@ impl Wanted {
         Ok(parts)
     }
 
+    /// Returns the pages of the wanted collections that the user does not have with the same contents, in parts. Leaves out the sets in
+    /// `staged`, and adds the others.
+    pub(super) fn collection_parts(
+        &self,
+        present: &MemoryView,
+        token: u64,
+        staged: &mut BTreeSet<u64>,
+    ) -> Result<Vec<StagedCollections>, Failure> {
+        let (mut parts, mut last, mut bytes) = (Vec::new(), StagedCollections::default(), 0);
+        for (old_key, stored) in self.source.table(Table::Data) {
+            let Some(value) = live_value(Some(stored), 0)?.filter(|value| value.page_set() != 0) else { continue };
+            let key = renamed(old_key, &self.user);
+            let now = live_value(present.table(Table::Data).get(&key), 0)?;
+            if now.is_some_and(|now| now.has_contents_of(&value)) || !staged.insert(value.page_set()) {
+                continue;
+            }
+            let from = PageSet::new(routing_key(old_key), value.page_set());
+            let to = PageSet::new(&self.user, staged_id(from.id, token));
+            let pages = self.source.table(Table::Sql).range(from.page_key(1)..from.page_key(u64::MAX));
+            let pages = pages.filter_map(|(page_key, page)| Some((PageSet::parse(page_key)?.1?, page)));
+            for (number, page) in [(0, &key)].into_iter().chain(pages) {
+                if bytes >= PART_BYTES {
+                    parts.push(std::mem::take(&mut last));
+                    bytes = 0;
+                }
+                bytes += page.len() + PAGE_KEY_BYTES;
+                last.pages.push(effect::put(Table::Sql, to.page_key(number), page.clone()));
+            }
+        }
+        parts.extend(Some(last).filter(|last| !last.pages.is_empty()));
+        Ok(parts)
+    }
+
     /// Returns the difference for people, and the command that removes it. Fails if the keys do not fit into one log entry.
     pub(super) fn compare(&self, present: &MemoryView, now_ms: u64) -> Result<(UserDifference, RestoredUser), Failure> {
         let (mut difference, mut restored) =
@@ -132,7 +169,10 @@ impl Wanted {
                 .zip(then.as_ref())
                 .map_or(now.is_some() != then.is_some(), |(now, then)| !now.has_contents_of(then));
             if differs && difference.keys.len() < KEYS_SHOWN {
-                let shown = |value: Value| value.value.slice(..value.value.len().min(VALUE_BYTES_SHOWN));
+                let shown = |value: Value| match value.value_type() {
+                    ValueType::STRING => value.value.slice(..value.value.len().min(VALUE_BYTES_SHOWN)),
+                    collection => format!("({})", collection.name()).into(),
+                };
                 difference.keys.push(KeyDifference {
                     key: key.clone(),
                     present: now.map(shown),

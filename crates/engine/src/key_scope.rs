@@ -1,9 +1,10 @@
 //! Decides which keys a call may access.
 
-use cirrus_engine::transactions::Reach;
 use cirrus_proto::Failure;
 use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::SqlDatabase;
+
+use crate::transactions::Reach;
 
 /// Decides which keys a call may access. It is asked before a key is read, so a key that it refuses is never locked.
 pub trait KeyScope {

@@ -1,0 +1,68 @@
+//! Encodes the keys of collections' pages in `TABLE_SQL`. They contain no field and no member, since only values are encrypted.
+//!
+//! ```text
+//! 7, user, set, 0         the key that holds the collection
+//! 7, user, set, number    a page of its tree
+//! 8, user, set            the record of a set that may be unused: when to look at it, in Unix milliseconds
+//! ```
+//!
+//! The user is a routing key, written as in [`database_keys`](super::database_keys). Numbers have 8 bytes, big-endian.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::Table;
+
+use super::database_keys::{push_string, unescape_borrowed};
+
+const PAGES: u8 = 7;
+/// The first byte of the records of sets that may be unused.
+pub const RECORDS: u8 = 8;
+
+/// Whether an entry is a collection's page, or the record of a set of them.
+#[inline]
+pub fn is_collection_entry(table: Table, key: &[u8]) -> bool {
+    table == Table::Sql && matches!(key.first(), Some(&(PAGES | RECORDS)))
+}
+
+/// The name of one collection's pages.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PageSet<'u> {
+    /// The routing key of the collection's key.
+    pub user: Cow<'u, [u8]>,
+    /// Above 0.
+    pub id: u64,
+}
+
+impl<'u> PageSet<'u> {
+    /// Names a set.
+    pub fn new(user: &'u [u8], id: u64) -> Self {
+        PageSet { user: user.into(), id }
+    }
+
+    /// Returns the set of a record's key, or the set and the number of a page's.
+    pub fn parse(key: &'u [u8]) -> Option<(Self, Option<u64>)> {
+        let (user, rest) = unescape_borrowed(key.get(1..).filter(|_| is_collection_entry(Table::Sql, key))?)?;
+        let (id, number) = rest.split_first_chunk()?;
+        Some((PageSet { user, id: u64::from_be_bytes(*id) }, number.try_into().ok().map(u64::from_be_bytes)))
+    }
+
+    /// Returns the key of a page.
+    pub fn page_key(&self, number: u64) -> Bytes {
+        self.key(PAGES, &number.to_be_bytes())
+    }
+
+    /// Returns the key of its record.
+    pub fn record_key(&self) -> Bytes {
+        self.key(RECORDS, &[])
+    }
+
+    fn key(&self, kind: u8, suffix: &[u8]) -> Bytes {
+        let mut key = Vec::with_capacity(11 + self.user.len() + suffix.len());
+        key.push(kind);
+        push_string(&mut key, &self.user);
+        key.extend_from_slice(&self.id.to_be_bytes());
+        key.extend_from_slice(suffix);
+        key.into()
+    }
+}
