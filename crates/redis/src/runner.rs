@@ -1,0 +1,202 @@
+//! Runs the units of a request on a shard's leader.
+
+use bytes::Bytes;
+use cirrus_engine::{KeyScope, Savepoint, Transaction};
+use cirrus_proto::internal::v1::Table;
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::{RedisExecuteRequest, RedisExecuteResponse, RedisResult, RedisScript, RedisUnit};
+use cirrus_proto::{Failure, Reason};
+
+use crate::watches::MissingKeys;
+use crate::{Context, Cursors, Error, Kind, Reply, Result, Spec, request, table};
+
+/// A request takes no further unit after this much work, or after this many bytes of writes and replies.
+const WORK_TARGET: usize = 2 << 20;
+const BYTES_TARGET: usize = 512 << 10;
+/// A unit may handle this many times as much as it may write.
+const WORK_PER_WRITTEN_BYTE: usize = 64;
+
+/// Runs the commands of the group "scripting".
+pub trait Scripts {
+    /// Like [`Context::call`].
+    ///
+    /// # Errors
+    /// See [`Error`].
+    fn run(&mut self, cx: &mut Context<'_, '_>, spec: &Spec, words: &[Bytes], sources: &[RedisScript])
+    -> Result<Reply>;
+}
+
+/// What a request's caller may do.
+pub trait Scope: KeyScope {
+    /// Fails if the caller may not run code of its own.
+    ///
+    /// # Errors
+    /// PERMISSION_DENIED.
+    fn check_scripts(&self) -> std::result::Result<(), Failure> {
+        Ok(())
+    }
+}
+
+impl Scope for cirrus_engine::AnyKey {}
+
+/// How long a request may take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pace {
+    /// Like `Brief`, but outside the executor, with a runner that is then dropped. Any failure means that the executor must run it.
+    Read,
+    /// Other tasks wait for its thread. If it has a script or much work, it fails with RESULT_TOO_LARGE, and should be run again.
+    Brief,
+    /// As long as the limits allow.
+    Patient,
+}
+
+/// What one shard's leader keeps between requests. All of it may be lost.
+#[derive(Default)]
+pub struct Runner<S> {
+    scripts: S,
+    cursors: Cursors,
+    missing: MissingKeys,
+}
+
+/// What a unit needs besides its context.
+struct Unit<'r> {
+    request: &'r RedisExecuteRequest,
+    unit: &'r RedisUnit,
+    scope: &'r dyn Scope,
+    scripts: Option<&'r mut dyn Scripts>,
+    missing: &'r mut MissingKeys,
+    /// Where the request began.
+    start: Savepoint,
+}
+
+impl<S: Scripts> Runner<S> {
+    /// Must be called before each of the shard's commands, of whatever kind.
+    pub fn begin_command(&mut self, tx: &Transaction<'_>) {
+        self.missing.begin_command(tx);
+    }
+
+    /// Must be called after each of them that takes effect.
+    pub fn end_command(&mut self, tx: &Transaction<'_>, start: Savepoint) {
+        if !self.missing.is_empty() {
+            self.missing.end_command(tx, start);
+        }
+    }
+
+    /// Runs a request that was validated.
+    ///
+    /// # Errors
+    /// INTERNAL, NOT_READY, and see [`Pace::Brief`]. Other failures abort only their unit.
+    pub fn run(
+        &mut self,
+        request: &RedisExecuteRequest,
+        tx: &mut Transaction<'_>,
+        scope: &dyn Scope,
+        pace: Pace,
+    ) -> std::result::Result<RedisExecuteResponse, Failure> {
+        let prefix = request.key.slice(..if request.within_user { routing_key(&request.key).len() + 2 } else { 0 });
+        let work_max =
+            if pace != Pace::Patient { WORK_TARGET } else { tx.limits().write_set_bytes * WORK_PER_WRITTEN_BYTE };
+        let (mut results, mut work, mut reply_bytes, start) =
+            (Vec::with_capacity(request.units.len()), 0, 0, tx.savepoint());
+        for unit in &request.units {
+            let (before, is_first) = (tx.savepoint(), results.is_empty());
+            let mut cx = Context::new(tx, scope, work_max);
+            (cx.prefix, cx.resp3, cx.cursors) = (prefix.clone(), unit.resp3, Some(&mut self.cursors));
+            let scripts = (pace == Pace::Patient).then_some(&mut self.scripts as &mut dyn Scripts);
+            let outcome = Unit { request, unit, scope, scripts, missing: &mut self.missing, start }.run(&mut cx);
+            work = cx.work.get().saturating_add(work);
+            let result = match outcome.inspect_err(|_| tx.rollback_to(before)) {
+                Ok(result) => result,
+                Err(Error::Failure(failure)) => match failure.reason {
+                    _ if pace == Pace::Read => return Err(*failure),
+                    Reason::Internal | Reason::NotReady => return Err(*failure),
+                    Reason::ResultTooLarge if pace == Pace::Brief => return Err(*failure),
+                    // Earlier units must not make it fail, so it begins the next request.
+                    Reason::WriteSetTooLarge | Reason::ConditionFailed if !is_first => break,
+                    _ => aborted(&Error::Failure(failure).into(), unit),
+                },
+                Err(malformed) => aborted(&malformed.into(), unit),
+            };
+            reply_bytes += result.replies.iter().map(Bytes::len).sum::<usize>();
+            results.push(result);
+            if work >= WORK_TARGET || reply_bytes + tx.write_set_bytes() >= BYTES_TARGET {
+                break;
+            }
+        }
+        if pace == Pace::Read && !self.missing.is_empty() {
+            return Err(Failure::new(Reason::ConditionFailed, "only the executor can watch a missing key"));
+        }
+        Ok(RedisExecuteResponse { results })
+    }
+}
+
+fn aborted(reply: &Reply, unit: &RedisUnit) -> RedisResult {
+    RedisResult { replies: vec![reply.to_bytes(unit.resp3)], is_aborted: true, wait: None }
+}
+
+impl Unit<'_> {
+    fn run(&mut self, cx: &mut Context<'_, '_>) -> Result<RedisResult> {
+        for watched in &self.unit.watched {
+            let token = self.token(cx, &watched.key)?;
+            // Only its own shard knows the token of a missing key.
+            let is_still_missing = token.max(watched.token) < 0
+                && routing_key(&watched.key) != routing_key(&self.request.key)
+                && self.request.within_user;
+            if token != watched.token && !is_still_missing {
+                return Ok(aborted(&Reply::NullArray, self.unit));
+            }
+        }
+        let (mut commands, mut replies, mut bytes) = (self.unit.commands.clone(), Vec::with_capacity(1), 0);
+        while !commands.is_empty() {
+            let reply = match self.command(cx, &request::take(&mut commands)?) {
+                Err(error @ Error::Reply(_)) => error.into(),
+                outcome => outcome?,
+            };
+            let (reply, limit) = (reply.to_bytes(self.unit.resp3), cx.tx.limits().call_reply_bytes);
+            bytes += reply.len();
+            if bytes > limit {
+                return Err(Failure::too_large(Reason::ResultTooLarge, "reply", bytes, limit).into());
+            }
+            replies.push(reply);
+        }
+        Ok(RedisResult { replies, is_aborted: false, wait: cx.wait.take() })
+    }
+
+    fn command(&mut self, cx: &mut Context<'_, '_>, words: &[Bytes]) -> Result<Reply> {
+        cx.wait = None;
+        let spec = table::find(words)?;
+        match (spec.kind, &mut self.scripts) {
+            (Kind::Write, _) if self.request.needs_no_space => {
+                Err(Failure::invalid_field("needs_no_space", format!("{} needs space", spec.name)).into())
+            }
+            _ if spec.is_callable() => cx.call(spec, words),
+            (Kind::Local, _) => {
+                crate::fail(format!("'{}' needs a connection to the port for Redis's clients", spec.name))
+            }
+            _ if spec.name == "watch" => words[1..]
+                .iter()
+                .map(|key| self.token(cx, &cx.stored_key(key)))
+                .collect::<Result<Vec<_>>>()
+                .map(Reply::array),
+            (_, None) => Err(Failure::new(Reason::ResultTooLarge, "a script needs a thread of its own").into()),
+            (_, Some(scripts)) => {
+                self.scope.check_scripts()?;
+                let (prefix, outcome) = (cx.prefix.clone(), scripts.run(cx, spec, words, &self.request.scripts));
+                (cx.prefix, cx.resp3, cx.wait) = (prefix, self.unit.resp3, None);
+                outcome
+            }
+        }
+    }
+
+    fn token(&mut self, cx: &Context<'_, '_>, key: &Bytes) -> Result<i64> {
+        if let Some(value) = cx.read(key)? {
+            return Ok(value.version as i64);
+        }
+        // The tokens learn of this request's writes only when it has ended.
+        cx.spend(cx.tx.write_set_bytes() / 16)?;
+        if cx.tx.written_after(self.start, Table::Data).any(|(written, _)| written == key) {
+            return Err(Failure::new(Reason::ConditionFailed, "a unit cannot watch a key that it has deleted").into());
+        }
+        Ok(self.missing.token(key))
+    }
+}
