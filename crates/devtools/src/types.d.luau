@@ -103,6 +103,12 @@ declare sql: {
     blob: (bytes: Text) -> buffer,
 }
 
+--- Lists, hashes, sets, sorted sets and streams.
+declare redis: {
+    --- Runs one of Redis's commands in the call's transaction. A missing value is `false`.
+    call: (command: string, ...(string | number)) -> any,
+}
+
 --- Timers of the call's user. They are stored with the call's other writes.
 declare timer: {
     --- Calls `procedure(key, value, name)` once, at this time in milliseconds since 1970. Replaces a timer with the same name.

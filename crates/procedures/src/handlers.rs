@@ -7,6 +7,11 @@ use cirrus_proto::{Failure, Reason};
 pub trait Handlers: std::fmt::Debug {
     /// Fails unless the function exists, takes this trigger ([`check_trigger`]), and the running call may have it called with this key.
     fn check(&self, trigger: Trigger, procedure: &str, key: &[u8]) -> Result<(), Failure>;
+
+    /// Fails while a node may run a version that knows neither timers nor collections.
+    fn check_feature_level(&self) -> Result<(), Failure> {
+        Ok(())
+    }
 }
 
 /// Checks that a function may be called by a timer, by a message or, with `Trigger::Unspecified`, directly.

@@ -54,7 +54,6 @@ mod parameters;
 mod path;
 mod platform;
 mod runtime;
-mod scope;
 mod text;
 mod trace;
 mod values;
@@ -63,6 +62,7 @@ mod walk;
 
 pub use api::extension::Extension;
 pub use call_log::{LogLevel, LogLine, LogSink};
+pub use cirrus_engine::{AnyKey, KeyScope};
 pub use control::{CallControl, RunningCall};
 pub use databases::{SqlDatabases, SqlOutcome, SqlRequest};
 pub use handlers::{Handlers, check_trigger, fit_arguments};
@@ -71,7 +71,6 @@ pub use invocation::{Arguments, CallOutcome, CallResult, Invocation};
 pub use library::{LibrarySource, Requirement, check_library_name};
 pub use parameters::check_arguments;
 pub use runtime::Runtime;
-pub use scope::{AnyKey, KeyScope};
 pub use trace::{Step, Trace};
 
 /// What is needed to write the functions of an [`Extension`].
@@ -96,6 +95,7 @@ pub mod extension {
 pub mod sandbox {
     pub use crate::api::argument_count;
     pub use crate::api::pure::{Context, Returned};
+    pub use crate::api::redis::{redis_command, redis_reply};
     pub use crate::api::registry::signatures;
     pub use crate::api::sql::Sql;
     pub use crate::call_log::CallLog;

@@ -11,6 +11,7 @@ use cirrus_proto::v1::ProcedureDeclaration;
 use cirrus_proto::{Failure, Reason};
 use mlua::{Function, Value};
 
+use crate::KeyScope;
 use crate::api::Access;
 use crate::api::extension::{Extension, ExtensionState};
 use crate::api::sql::Sql;
@@ -23,7 +24,6 @@ use crate::invocation::{CallOutcome, Invocation};
 use crate::library::{LibrarySource, compile, is_export_name};
 use crate::parameters::{Checked, check};
 use crate::platform::Platform;
-use crate::scope::KeyScope;
 use crate::vm::machine::{Parameters, VirtualMachine};
 use crate::vm::modules::Modules;
 

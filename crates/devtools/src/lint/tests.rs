@@ -283,6 +283,7 @@ fn every_function_is_known_to_have_an_effect_or_not() {
         "pcall",
         "print",
         "rawset",
+        "redis.call",
         "require",
         "send",
         "setmetatable",

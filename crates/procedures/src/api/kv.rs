@@ -72,7 +72,7 @@ fn put(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         }
     }
     if if_absent || if_version.is_some() {
-        let found = access.transaction.get(&key)?.map_or(0, |found| found.version);
+        let found = access.transaction.get_any(&key)?.map_or(0, |found| found.version);
         if (if_absent && found != 0) || if_version.is_some_and(|wanted| wanted != found) {
             return one(Value::Boolean(false));
         }
@@ -107,13 +107,13 @@ fn append(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer
 
 fn version(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
-    let version = access.transaction.get(&key)?.map_or(0, |found| found.version);
+    let version = access.transaction.get_any(&key)?.map_or(0, |found| found.version);
     one(exact_integer(lua, i64::try_from(version).unwrap_or(i64::MAX))?)
 }
 
 fn ttl(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
-    let left = match access.transaction.get(&key)? {
+    let left = match access.transaction.get_any(&key)? {
         None => return one(None),
         Some(found) if found.expires_at_ms == 0 => -1,
         Some(found) => {

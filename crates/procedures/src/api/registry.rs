@@ -7,7 +7,14 @@ use super::pure::PureFunction;
 use super::{INTERNAL, Operation, crypto, json, kv, log, sql, status, timers};
 
 fn groups(extension: &Extension) -> impl Iterator<Item = &'static [Operation]> {
-    let modern = [kv::OPERATIONS, log::OPERATIONS, status::OPERATIONS, sql::OPERATIONS, timers::OPERATIONS];
+    let modern = [
+        kv::OPERATIONS,
+        log::OPERATIONS,
+        status::OPERATIONS,
+        sql::OPERATIONS,
+        timers::OPERATIONS,
+        super::redis::OPERATIONS,
+    ];
     modern.into_iter().chain(extension.operations.iter().copied())
 }
 

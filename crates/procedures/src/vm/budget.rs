@@ -108,7 +108,7 @@ impl CpuBudget {
     }
 
     /// Returns the CPU time that the call has used. Until the CPU clock is first read, this is the elapsed time.
-    pub(crate) fn used(&self) -> Duration {
+    pub fn used(&self) -> Duration {
         Duration::from_nanos(match self.cpu_started_ns.load(Relaxed) {
             UNREAD => self.now_ns().saturating_sub(self.started_ns.load(Relaxed)),
             started => thread_cpu_ns().saturating_sub(started),
