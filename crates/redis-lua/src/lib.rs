@@ -1,0 +1,18 @@
+//! Redis's scripts and functions, in the sandbox of `cirrus-procedures`.
+//!
+//! | file | does |
+//! | --- | --- |
+//! | `scripts`, `functions` | EVAL and FCALL, and the commands that load code |
+//! | `machine`, `result` | compile and run code within limits, and convert what it returns |
+//! | `*.luau` | what a script sees. The libraries are written in Luau, so that a script's limits apply to them |
+//!
+//! Invariants:
+//! - Scripts share nothing: all globals are read-only, and a library runs again for each call.
+//! - As in Redis, a script's writes before its error stay. Those of a script that exceeds a limit do not.
+
+mod functions;
+mod machine;
+mod result;
+mod scripts;
+
+pub use scripts::Interpreter;
