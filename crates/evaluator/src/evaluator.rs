@@ -20,6 +20,7 @@ use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::CallResponse;
 use cirrus_proto::{Failure, Principal, Reason};
+use cirrus_redis::Pace;
 use cirrus_replication::{Evaluated, Evaluator, Preparation, Prepared, Stopped, ThreadKind, Wait};
 
 use self::participant::Participant;
@@ -41,6 +42,8 @@ pub(crate) struct ShardEvaluator {
     shard_id: u32,
     calls: CallRunner,
     sql: SqlCommands,
+    /// Created for the first of Redis's commands.
+    redis: Option<Box<crate::redis::Runner>>,
     catalog: Arc<CatalogHandle>,
     rights: Arc<Rights>,
     shares: Arc<Shares>,
@@ -65,6 +68,7 @@ impl ShardEvaluator {
             rights,
             shares,
             stored,
+            redis: None,
             attempt: Attempt::default(),
             sql_commands: 0,
             slow_upgrade: None,
@@ -114,7 +118,19 @@ impl ShardEvaluator {
             Kind::RunSchedule(request) => return self.run_schedule(request, transaction, thread),
             Kind::RunTimer(request) => return timers::run(self, request, transaction, thread),
             Kind::SweepLeftovers(_) => reply::Kind::Sweep(split::sweep_leftovers(transaction)?),
-            Kind::SweepPages(_) => reply::Kind::Sweep(cirrus_sql::sweep_page_sets(transaction)?),
+            Kind::SweepPages(_) => {
+                let (before, outcome) = (transaction.savepoint(), crate::sweep_pages(transaction)?);
+                self.stored.count_swept(self.shard_id, &self.rights.policy(), transaction, before)?;
+                reply::Kind::Sweep(outcome)
+            }
+            Kind::Redis(request) => {
+                let runner = self.redis.get_or_insert_default();
+                let pace = if thread == ThreadKind::Shared { Pace::Brief } else { Pace::Patient };
+                match crate::redis::run(runner, &self.rights, (command, request), transaction, pace) {
+                    Err(failure) if failure.reason == Reason::ResultTooLarge => return Err(Stopped::NeedsOwnThread),
+                    response => reply::Kind::Redis(response?),
+                }
+            }
             Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
             Kind::RemoveErased(request) => {
                 self.stored.forget(self.shard_id, &request.user);
@@ -227,6 +243,12 @@ impl ShardEvaluator {
         {
             return Ok(evaluated);
         }
+        // Its client either gets this reply, or ignores it and sends an attempt whose reply is stored. Idle workers thus write nothing.
+        if matches!(&command.kind, Some(Kind::Redis(request)) if request.is_first_attempt)
+            && transaction.write_set_bytes() == 0
+        {
+            return Ok(evaluated);
+        }
         sessions::remember(transaction, command, &evaluated.reply)?;
         Ok(evaluated)
     }
@@ -286,7 +308,15 @@ impl Evaluator for ShardEvaluator {
     ) -> Result<Evaluated, Stopped> {
         // The executor leaves a wait if the command has met another obstacle as well.
         self.take_wait();
+        let start = transaction.savepoint();
+        self.redis.iter_mut().for_each(|redis| redis.begin_command(transaction));
         let evaluated = self.dispatch(command, transaction, thread);
+        if let Some(redis) = &mut self.redis
+            && evaluated.is_ok()
+            && !transaction.is_discarded()
+        {
+            redis.end_command(transaction, start);
+        }
         self.attempt = Attempt::default();
         if self.sql.gate.as_ref().is_some_and(|gate| gate.wait.is_some()) { Err(Stopped::Waits) } else { evaluated }
     }
@@ -315,7 +345,11 @@ impl Evaluator for ShardEvaluator {
         match describe(command).properties().cost {
             Cost::Small => false,
             Cost::Values(count) => count > SHARED_VALUES_MAX,
-            Cost::Procedure => !matches!(&command.kind, Some(Kind::Call(request)) if self.calls.is_quick(request)),
+            Cost::Procedure => match &command.kind {
+                Some(Kind::Call(request)) => !self.calls.is_quick(request),
+                Some(Kind::Redis(request)) => !request.scripts.is_empty(),
+                _ => true,
+            },
             Cost::Sql | Cost::Long => true,
         }
     }

@@ -13,7 +13,8 @@ use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{CallCount, SqlDatabase};
 use cirrus_proto::v1::{
-    CallRequest, FollowLogsRequest, RunningCall, SqlQueryStreamRequest, SqlQueryStreamResponse, SuspendedProcedure,
+    CallRequest, FollowLogsRequest, RedisExecuteRequest, RedisExecuteResponse, RunningCall, SqlQueryStreamRequest,
+    SqlQueryStreamResponse, SuspendedProcedure,
 };
 use cirrus_proto::{Failure, ShardMap};
 use cirrus_replication::{Evaluator, Replication, Shard};
@@ -190,6 +191,20 @@ impl Evaluators {
     /// The query's own errors; NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED.
     pub async fn answer(&self, shard: &Shard, query: &Query, deadline: Instant) -> Result<QueryResult, Failure> {
         self.reader.answer(shard, query, deadline).await
+    }
+
+    /// On the leader: answers Redis's commands if they are brief reads. Otherwise returns `None`, and the executor must run them.
+    ///
+    /// # Errors
+    /// NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED, PERMISSION_DENIED.
+    pub async fn read_for_redis(
+        &self,
+        shard: &Shard,
+        request: (&Command, &RedisExecuteRequest),
+        limits: Limits,
+        deadline: Instant,
+    ) -> Result<Option<RedisExecuteResponse>, Failure> {
+        crate::reads::redis::read(&self.context, shard, request, &limits, deadline).await
     }
 
     /// Runs a query on this node's current replica, and passes the results to `visit` until it returns `Break`. Blocks the calling thread.

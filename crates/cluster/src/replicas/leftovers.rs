@@ -1,4 +1,4 @@
-//! Deletes the data that a split has left in the wrong shard, and the pages that the restore of a user has replaced. Each shard's leader
+//! Deletes the data that a split has left in the wrong shard, and the pages that no database or collection uses. Each shard's leader
 //! proposes the deletions.
 
 use std::sync::Arc;
@@ -43,7 +43,7 @@ impl LeftoverSweep {
             let (began, tried, limits) = (Instant::now(), shard.clone(), self.cluster.limits());
             let trying = threads::spawn_blocking(move || {
                 let view = tried.view();
-                cirrus_sql::sweep_page_sets(&mut Transaction::new(&view, tried.clock().head_now(&view)?, &limits))
+                cirrus_evaluator::sweep_pages(&mut Transaction::new(&view, tried.clock().head_now(&view)?, &limits))
             });
             if trying.await.map_err(Failure::internal)??.removed == 0 {
                 return Ok(());

@@ -188,6 +188,17 @@ impl Router {
             Some(command::Kind::ReadCall(_)) => None,
             _ => Some(shares.enter(Claim::of_command(&command), &policy, deadline).await?),
         };
+        if let Some(command::Kind::Redis(request)) = &command.kind
+            && request.request_id.is_none()
+            && let Some(response) =
+                Box::pin(self.evaluators.read_for_redis(shard, (&command, request), self.cluster.limits(), deadline))
+                    .await?
+        {
+            return Ok(Routed::anywhere(Executed {
+                reply: Reply { kind: Some(reply::Kind::Redis(response)) },
+                applied_index: 0,
+            }));
+        }
         match shard.execute(command.clone(), deadline).await {
             Err(failure) if Staging::needed_after(&failure) == Staging::Request => {
                 Box::pin(self.run_on_copy(shard, &command, deadline)).await

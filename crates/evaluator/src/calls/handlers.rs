@@ -25,8 +25,12 @@ impl fmt::Debug for CatalogHandlers<'_> {
 }
 
 impl Handlers for CatalogHandlers<'_> {
+    fn check_feature_level(&self) -> Result<(), Failure> {
+        catalog::check_level_has_timers(self.catalog.feature_level())
+    }
+
     fn check(&self, trigger: Trigger, procedure: &str, key: &[u8]) -> Result<(), Failure> {
-        catalog::check_level_has_timers(self.catalog.feature_level())?;
+        self.check_feature_level()?;
         self.scope.map_or(Ok(()), |scope| scope.check_handler(procedure, key))?;
         let name = ProcedureName::parse(procedure)?;
         // The running call has already waited for the catalog that its shard requires.

@@ -46,7 +46,8 @@ pub(crate) fn check_level_has_timers(level: u32) -> Result<(), Failure> {
     let needed = feature_level::TRANSACTIONS;
     if level < needed {
         let text = format!(
-            "timers and messages need feature level {needed}, and the cluster is still at level {level}: see `cirrus upgrade status`"
+            "collections, timers and messages need feature level {needed}, and the cluster is still at level {level}: \
+             see `cirrus upgrade status`"
         );
         return Err(Failure::new(Reason::ChangeRefused, text));
     }

@@ -91,6 +91,7 @@ impl ShardEvaluator {
                     &part.pages,
                 )?;
             }
+            Step::StageCollections(part) => cirrus_engine::collections::stage(user, &part.pages, transaction)?,
             Step::GuardCreationsOnly(creations_only) => {
                 restoring::guard(&key_of_user(user), *token, *creations_only, transaction)
             }

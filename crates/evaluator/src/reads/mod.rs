@@ -11,6 +11,7 @@ mod calls;
 mod databases;
 mod fleet;
 mod query;
+pub(crate) mod redis;
 mod streams;
 mod timed;
 

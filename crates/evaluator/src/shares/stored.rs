@@ -15,6 +15,7 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
 use parking_lot::Mutex;
 
+use cirrus_engine::tables::collection_keys::{PageSet, RECORDS};
 use cirrus_engine::tables::database_keys::{UNUSED_SETS, database_of_entry, page_prefix, set_of_record};
 use cirrus_engine::tables::{self, owner_of};
 use cirrus_proto::internal::v1::Table;
@@ -131,6 +132,23 @@ impl StoredBytes {
         Ok(())
     }
 
+    /// Counts the collections' pages that a sweep has freed. Those of databases have stopped counting when they were replaced.
+    pub(crate) fn count_swept(
+        &self,
+        shard_id: u32,
+        policy: &Policy,
+        transaction: &Transaction<'_>,
+        since: Savepoint,
+    ) -> Result<(), Failure> {
+        for (key, _) in transaction.written_after(since, Table::Sql).filter(|_| policy.has_byte_quotas()) {
+            if let (Some((set, Some(_))), Some(page)) = (PageSet::parse(key), transaction.read_before(Table::Sql, key)?)
+            {
+                add(self.0.lock().entry(shard_id).or_default(), &set.user, -((key.len() + page.len()) as i64));
+            }
+        }
+        Ok(())
+    }
+
     /// Counts the writes of another shard's transaction, which has checked the quotas.
     pub(crate) fn count_committed(
         &self,
@@ -162,7 +180,9 @@ fn changes(
     let mut changes = BTreeMap::new();
     for table in tables::with_user_data() {
         for (key, stored) in transaction.written_after(since, table) {
-            let Some(user) = owner_of(table, key, true) else { continue };
+            // Deleting a collection leaves a record, which must not count as growth.
+            let is_record = table == Table::Sql && key.first() == Some(&RECORDS);
+            let Some(user) = owner_of(table, key, true).filter(|_| !is_record) else { continue };
             let Some(quota) = policy.quota(&user).filter(|quota| quota.stored_bytes > 0) else { continue };
             let size = |stored: Option<&Bytes>| stored.map_or(0, |stored| (key.len() + stored.len()) as i64);
             let before = transaction.read_before(table, key)?;

@@ -1,0 +1,80 @@
+//! Runs Redis's commands with their caller's rights.
+
+use std::cell::RefCell;
+
+use cirrus_access::{Action, Policy, Resource};
+use cirrus_engine::{AnyKey, KeyScope, Transaction};
+use cirrus_proto::internal::v1::{Caller, Command};
+use cirrus_proto::v1::{RedisExecuteRequest, RedisExecuteResponse};
+use cirrus_proto::{Failure, Principal};
+use cirrus_redis::{Pace, Scope};
+
+use crate::rights::Rights;
+
+pub(crate) type Runner = cirrus_redis::Runner<cirrus_redis_lua::Interpreter>;
+
+pub(crate) fn run(
+    runner: &mut Runner,
+    rights: &Rights,
+    (command, request): (&Command, &RedisExecuteRequest),
+    transaction: &mut Transaction<'_>,
+    pace: Pace,
+) -> Result<RedisExecuteResponse, Failure> {
+    let policy = rights.policy();
+    let scope: &dyn Scope = match command.principal() {
+        Principal::Client(caller) if policy.is_enforced() => {
+            &CallerScope { rights, policy: &policy, caller, writable: RefCell::default() }
+        }
+        _ => &AnyKey,
+    };
+    runner.run(request, transaction, scope, pace)
+}
+
+/// A script's keys are only known as it runs, so the leader decides about all keys, and audits them.
+struct CallerScope<'a> {
+    rights: &'a Rights,
+    policy: &'a Policy,
+    caller: &'a Caller,
+    /// The last key that was allowed to change. One command asks for it several times.
+    writable: RefCell<Option<Vec<u8>>>,
+}
+
+impl CallerScope<'_> {
+    fn require(&self, action: Action, resource: &Resource<'_>) -> Result<(), Failure> {
+        self.rights.enforce(self.caller, self.policy.decide(self.caller, action, resource), action, resource)
+    }
+}
+
+impl KeyScope for CallerScope<'_> {
+    fn check(&self, key: &[u8]) -> Result<(), Failure> {
+        self.require(Action::Read, &Resource::Key(key))
+    }
+
+    fn check_write(&self, key: &[u8]) -> Result<(), Failure> {
+        if self.writable.borrow().as_deref() != Some(key) {
+            self.require(Action::Write, &Resource::Key(key))?;
+            self.writable.replace(Some(key.to_vec()));
+        }
+        Ok(())
+    }
+
+    /// Redis's commands scan only prefixes.
+    fn check_scan(&self, prefix: &[u8], _: Option<&[u8]>) -> Result<(), Failure> {
+        self.require(Action::Read, &Resource::Prefix(prefix))
+    }
+
+    fn shows(&self, key: &[u8]) -> bool {
+        self.policy.decide(self.caller, Action::Read, &Resource::Key(key)).allowed
+    }
+}
+
+impl Scope for CallerScope<'_> {
+    /// Tokens for one user are given to strangers, and code that is written for it can outlast its limit (see `cirrus-procedures`).
+    fn check_scripts(&self) -> Result<(), Failure> {
+        if self.caller.only_user.is_empty() {
+            return Ok(());
+        }
+        let key = &cirrus_proto::routing::key_of_user(&self.caller.only_user);
+        self.require(Action::Call, &Resource::Call { procedure: "redis.eval", key, read_only: true })
+    }
+}
