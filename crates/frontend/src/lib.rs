@@ -16,6 +16,7 @@
 //! | `admission`, `capacity`, `memory` | limit what callers hold: running requests, arriving bodies, unread answers |
 //! | `shards` | validates, authorizes and routes commands and queries; the shard's leader charges them |
 //! | `metering` | charges work that no shard does, such as reads of the past |
+//! | `session` | logins, request ids and retries for the clients of memcached and Redis |
 //! | `live` | queries whose results stay current |
 //! | `pipeline`, `scan`, `streams` | ordered streams of requests, scans over all shards, and the other long requests |
 //!
@@ -47,6 +48,7 @@ mod operations;
 mod pipeline;
 mod recent_metrics;
 mod scan;
+mod session;
 mod settings;
 mod shards;
 mod streams;
@@ -66,5 +68,6 @@ pub use observation::{MethodMetrics, Observation};
 pub use operations::Operation;
 pub use operations::key_value::Pipeline;
 pub use operations::sql::{Import, SphivedbCall};
+pub use session::{Session, Sessions, Transport};
 pub use settings::Settings;
 pub use streams::Messages;

@@ -3,12 +3,12 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
+use cirrus_frontend::Transport;
 use cirrus_machine::Stream;
 use cirrus_proto::internal::v1::{ChangeItem, ItemMode, ItemOutcome, ItemStatus};
 use cirrus_proto::{Failure, Reason};
 use futures::future::join_all;
 
-use crate::login::{Transport, log_in};
 use crate::reply;
 use crate::request::{self, Request, Style};
 use crate::service::Service;
@@ -69,16 +69,18 @@ impl<'s> Connection<'s> {
 
     /// As in memcached, a client that must log in sends its credentials as the value of a `set`.
     async fn authenticate(&mut self, transport: &dyn Transport) -> Result<Store<'s>, End> {
-        let client = match log_in(&self.service.frontend, transport, None).await {
+        let session = match self.service.sessions.log_in(transport, None).await {
             Err(failure) if failure.reason == Reason::Unauthenticated => {
                 let (line, value) = self.read().await?;
                 let secret = if line.starts_with(b"set ") { value } else { Err(failure) }?;
-                log_in(&self.service.frontend, transport, Some(&secret)).await.inspect(|_| self.reply("STORED"))
+                let mut words = secret.splitn(2, |byte| *byte == b' ');
+                let secret = [(); 2].map(|()| words.next().unwrap_or_default());
+                self.service.sessions.log_in(transport, Some(secret)).await.inspect(|_| self.reply("STORED"))
             }
             outcome => outcome,
         }?;
-        self.socket.share = Some(client.share());
-        Ok(Store::new(self.service, client))
+        self.socket.share = Some(session.client().share());
+        Ok(Store::new(self.service, session))
     }
 
     async fn answer(&mut self, store: &Store<'_>, request: Request<'_>) -> Result<(), End> {

@@ -14,7 +14,6 @@
 #![recursion_limit = "256"]
 
 mod connection;
-mod login;
 mod reply;
 mod request;
 mod service;
@@ -23,6 +22,5 @@ mod statistics;
 mod store;
 
 pub use connection::serve;
-pub use login::Transport;
 pub use request::fuzz_line;
 pub use service::{Service, Settings};

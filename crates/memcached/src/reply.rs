@@ -24,7 +24,7 @@ pub(crate) fn of_item(mode: Mode, style: &Style<'_>, item: &ItemOutcome, now_ms:
         (_, Status::Done, Mode::Delete) => "DELETED".into(),
         (_, Status::Done, Mode::Touch) => "TOUCHED".into(),
         (_, Status::Done, _) => "STORED".into(),
-        (_, Status::NotStored, _) => "NOT_STORED".into(),
+        (_, Status::NotStored | Status::Unspecified, _) => "NOT_STORED".into(),
         (_, Status::Exists, _) => "EXISTS".into(),
         (_, Status::NotFound, _) => "NOT_FOUND".into(),
     })
@@ -39,7 +39,7 @@ fn meta(mode: Mode, key: &[u8], flags: &[&[u8]], item: &ItemOutcome, ttl: i64) -
         Status::Done => "HD".into(),
         Status::NotFound if is_get => "EN".into(),
         Status::NotFound => "NF".into(),
-        Status::NotStored => "NS".into(),
+        Status::NotStored | Status::Unspecified => "NS".into(),
         Status::Exists => "EX".into(),
     };
     for &flag in flags {

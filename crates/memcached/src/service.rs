@@ -3,9 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_frontend::{Admission, Frontend};
-use cirrus_proto::v1::RequestId;
-use parking_lot::Mutex;
+use cirrus_frontend::{Admission, Frontend, Sessions};
 
 use crate::statistics::Statistics;
 
@@ -28,8 +26,7 @@ pub struct Service {
     pub(crate) settings: Settings,
     pub(crate) buffers: Admission,
     pub(crate) statistics: Statistics,
-    /// The last request id of each idle session. Connections share them, since shards keep a session for minutes.
-    pub(crate) sessions: Mutex<Vec<RequestId>>,
+    pub(crate) sessions: Arc<Sessions>,
 }
 
 impl Service {
@@ -37,11 +34,11 @@ impl Service {
     pub fn new(frontend: Arc<Frontend>, settings: Settings) -> Arc<Service> {
         let buffers = Admission::new("KiB of memcached buffers", settings.buffer_bytes >> 10);
         Arc::new(Service {
+            sessions: Sessions::new(frontend.clone(), "memcached"),
             statistics: Statistics::new(frontend.now_ms()),
             frontend,
             settings,
             buffers,
-            sessions: Mutex::default(),
         })
     }
 }

@@ -64,6 +64,11 @@ impl Authenticated {
         &self.caller.only_user
     }
 
+    /// Returns who the client is, and with which rights.
+    pub fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
     /// Whether the client is a node that acts for itself.
     #[inline]
     pub fn is_node(&self) -> bool {

@@ -31,6 +31,11 @@ operations! {
             front.node.cluster().check_feature_level(feature_level::TRANSACTIONS)?;
             answer_of!(reply::Kind::Item, front.shards.command(context, Kind::ChangeItem(Box::new(request))).await?)
         };
+    "Redis/Execute": v1::RedisExecuteRequest => routed v1::RedisExecuteResponse, Need::Data,
+        |front, context, request| {
+            front.node.cluster().check_feature_level(feature_level::TRANSACTIONS)?;
+            answer_of!(reply::Kind::Redis, front.shards.command(context, Kind::Redis(request)).await?)
+        };
     "KeyValue/Scan": v1::ScanRequest => finite v1::ScanResponse, Need::Data,
         |front, context, request| {
             let (permit, metrics) = (front.capacity.scans.admit(context.share)?, &<v1::ScanRequest as super::Operation>::method().metrics);

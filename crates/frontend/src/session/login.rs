@@ -1,10 +1,11 @@
 //! Shows a connection's certificate, password or token to the frontend.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use cirrus_frontend::{Authenticated, Credentials, Frontend, Share};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_tls::Certificate;
+
+use crate::{Authenticated, Credentials, Frontend, Share};
 
 /// What a listener knows about a connection. The defaults describe one without TLS.
 pub trait Transport: Sync {
@@ -26,21 +27,19 @@ impl Transport for () {}
 
 struct Login<'t>(&'t dyn Transport, Option<Vec<u8>>);
 
-/// `secret` is `ACCOUNT PASSWORD` or `_token TOKEN`. Without one, the caller is that of the certificate, or anonymous.
-pub(crate) async fn log_in(
+/// The account `_token`, and Redis's `default`, take a token in place of a password.
+pub(super) async fn log_in(
     frontend: &Frontend,
     transport: &dyn Transport,
-    secret: Option<&[u8]>,
+    protocol: &str,
+    secret: Option<[&[u8]; 2]>,
 ) -> Result<Authenticated, Failure> {
-    let header = secret.map(|secret| match secret.strip_prefix(b"_token ") {
-        Some(token) => [b"Bearer ", token].concat(),
-        None => {
-            let pair = Vec::from_iter(secret.splitn(2, |byte| *byte == b' ')).join(&b':');
-            format!("Basic {}", BASE64_STANDARD.encode(pair)).into_bytes()
-        }
+    let header = secret.map(|secret| match secret {
+        [b"_token" | b"default", token] => [b"Bearer ", token].concat(),
+        pair => format!("Basic {}", BASE64_STANDARD.encode(pair.join(&b':'))).into_bytes(),
     });
     frontend
-        .authenticate(&Login(transport, header), "memcached")
+        .authenticate(&Login(transport, header), protocol)
         .await
         .inspect(|client| transport.authenticated(client.share()))
 }
