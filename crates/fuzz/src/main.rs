@@ -23,11 +23,12 @@ use prost::Message as _;
 
 type Target = fn(&[u8]);
 
-const TARGETS: [(&str, Target); 20] = [
+const TARGETS: [(&str, Target); 21] = [
     ("request", request),
     ("link", cirrus_replication::fuzz_link),
     ("http", http),
     ("sphivedb", sphivedb),
+    ("redis", cirrus_redis::request::fuzz),
     ("memcached", cirrus_memcached::fuzz_line),
     ("position", cirrus_history::fuzz_position),
     ("library", library),

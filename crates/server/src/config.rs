@@ -20,6 +20,7 @@ mod limits;
 mod log;
 mod memcached;
 mod procedures;
+mod redis;
 mod replication;
 mod resources;
 mod scheduling;
@@ -50,6 +51,7 @@ pub use self::limits::LimitsSection;
 pub use self::log::{LogFormat, LogSection};
 pub use self::memcached::MemcachedSection;
 pub use self::procedures::ProceduresSection;
+pub use self::redis::RedisSection;
 pub use self::replication::ReplicationSection;
 pub use self::scheduling::Scheduling;
 pub use self::security::{AuditLevel, AuditSection, EncryptionSection, JwtSection, TlsSection};
@@ -129,6 +131,8 @@ pub struct ServerConfig {
     pub procedures: ProceduresSection,
     /// Limits on databases and the requests to them.
     pub sql: SqlSection,
+    /// The port for Redis's clients.
+    pub redis: RedisSection,
     /// The port for memcached's clients.
     pub memcached: MemcachedSection,
     /// Sizes of RocksDB's caches and buffers, and the disk space that is kept free.
@@ -169,6 +173,7 @@ impl Default for ServerConfig {
             limits: LimitsSection::default(),
             procedures: ProceduresSection::default(),
             sql: SqlSection::default(),
+            redis: RedisSection::default(),
             memcached: MemcachedSection::default(),
             storage: StorageSection::default(),
             log: LogSection::default(),

@@ -32,6 +32,7 @@ mod lifecycle;
 mod listener;
 mod memcached;
 mod peers;
+mod redis;
 pub mod serve;
 mod simulated;
 mod sphivedb;

@@ -21,7 +21,8 @@ use crate::http::{self, Gateway, HttpHosts};
 use crate::lifecycle::running::Running;
 use crate::lifecycle::stop::Stop;
 use crate::lifecycle::{certificate, readiness, supervisor};
-use crate::listener::{ConnectionTable, Connections, Protocol, Timeouts};
+use crate::listener::{ConnectionTable, Connections, Protocol, Timeouts, serve_each};
+use crate::redis::RedisPort;
 use crate::telemetry::traces::Traces;
 use crate::telemetry::{logging, metrics};
 use crate::{grpc, memcached, peers, sphivedb};
@@ -44,14 +45,17 @@ pub async fn run(
     let traces = Traces::start(&config)?;
     let reopening = logging::initialise(&config.log, traces.as_ref())?;
     let recorder = metrics::recorder().map_err(ServeError::Metrics)?;
-    let has_memcached = !config.memcached.listen.is_empty();
-    let connections_max = config.limits.connections.min(connections_by_files() / (1 + usize::from(has_memcached)));
+    let ports = [&config.listen, &config.redis.listen, &config.memcached.listen]
+        .into_iter()
+        .filter(|address| !address.is_empty());
+    let connections_max = config.limits.connections.min(connections_by_files() / ports.count());
 
     let (grpc_listener, grpc_address) = listen(&config.listen).await?;
     let (http_listener, http_address) = listen(&config.http_listen).await?;
-    let (memcached_listener, memcached_address) =
-        if has_memcached { Some(listen(&config.memcached.listen).await?) } else { None }.unzip();
-    let listening = Vec::from_iter([grpc_address, http_address].into_iter().chain(memcached_address));
+    let (redis_listener, redis_address) = listen_if_set(&config.redis.listen).await?.unzip();
+    let (memcached_listener, memcached_address) = listen_if_set(&config.memcached.listen).await?.unzip();
+    let listening =
+        Vec::from_iter([grpc_address, http_address].into_iter().chain(redis_address).chain(memcached_address));
     tokio::pin!(shutdown);
     let security = tokio::select! {
         prepared = certificate::prepare(&config, &listening) => prepared?,
@@ -102,9 +106,21 @@ pub async fn run(
     background.spawn(running.frontend.clone().follow_identity_provider());
     background.spawn(running.frontend.clone().sample_metrics());
     gateway.open(running.frontend.clone());
+    if let Some((listener, own)) = redis_listener.zip(redis_address) {
+        let connections = Connections::new(listener, table("redis", Protocol::Pooled, connections_max));
+        let port = RedisPort::new(&running.frontend, &config, i32::from(own.port()) - i32::from(grpc_address.port()));
+        background.spawn(serve_each(connections, tls.clone(), move |stream, state| {
+            let (port, peer) = (port.clone(), state.peer.get().map(ToString::to_string).unwrap_or_default());
+            async move { port.serve(stream, peer, &*state).await }
+        }));
+    }
     if let Some(listener) = memcached_listener {
-        let connections = Connections::new(listener, table("memcached", Protocol::Memcached, connections_max));
-        background.spawn(memcached::serve(memcached::service(&running.frontend, &config), connections, tls.clone()));
+        let connections = Connections::new(listener, table("memcached", Protocol::Pooled, connections_max));
+        let service = memcached::service(&running.frontend, &config);
+        background.spawn(serve_each(connections, tls.clone(), move |stream, state| {
+            let service = service.clone();
+            async move { cirrus_memcached::serve(&service, stream, &*state).await }
+        }));
     }
     let (links, accepted_links) = mpsc::channel(1);
     background.spawn(peers::serve_links(node.replication().clone(), running.frontend.clone(), accepted_links));
@@ -114,6 +130,7 @@ pub async fn run(
         node = node.replication().node().node_id,
         grpc = %grpc_address,
         http = %http_address,
+        redis = redis_address.map(tracing::field::display),
         memcached = memcached_address.map(tracing::field::display),
         advertise = address,
         tls = tls.is_some(),
@@ -216,6 +233,10 @@ fn connections_by_files() -> usize {
         tracing::warn!(files, "the limit on open files is low; raise it (ulimit -n)");
     }
     usize::try_from(files / 2).unwrap_or(usize::MAX)
+}
+
+async fn listen_if_set(address: &str) -> Result<Option<(tokio::net::TcpListener, SocketAddr)>, ServeError> {
+    if address.is_empty() { Ok(None) } else { listen(address).await.map(Some) }
 }
 
 #[cfg(test)]

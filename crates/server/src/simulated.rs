@@ -27,6 +27,7 @@ pub struct SimulatedNode {
     pub node: Arc<ClusterNode>,
     running: Running,
     memcached: Arc<cirrus_memcached::Service>,
+    redis: crate::redis::RedisPort,
 }
 
 impl SimulatedNode {
@@ -45,13 +46,18 @@ impl SimulatedNode {
         adjust(&mut node_config);
         let node = ClusterNode::start(node_config).await?;
         let running = Running::new(&node, config, Stop::new(), HealthReporter::new())?;
-        Ok(SimulatedNode { node, memcached: crate::memcached::service(&running.frontend, config), running })
+        Ok(SimulatedNode {
+            node,
+            memcached: crate::memcached::service(&running.frontend, config),
+            redis: crate::redis::RedisPort::new(&running.frontend, config, 0),
+            running,
+        })
     }
 
     /// Serves connections from clients and other nodes until `shutdown` completes. Then stops in the same steps as a real node.
     pub async fn serve(self, accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>, shutdown: impl Future<Output = ()>) {
         let (clients, connections) = mpsc::unbounded_channel();
-        let accepting = tokio::spawn(accept(self.node, self.memcached, accepted, clients));
+        let accepting = tokio::spawn(accept(self.node, self.memcached, self.redis, accepted, clients));
         self.running.serve(UnboundedReceiverStream::new(connections), move || accepting.abort(), shutdown).await;
     }
 }
@@ -60,11 +66,12 @@ impl SimulatedNode {
 async fn accept(
     node: Arc<ClusterNode>,
     memcached: Arc<cirrus_memcached::Service>,
+    redis: crate::redis::RedisPort,
     mut accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>,
     clients: mpsc::UnboundedSender<io::Result<Connection>>,
 ) {
     while let Some(stream) = accepted.recv().await {
-        let (clients, node, memcached) = (clients.clone(), Arc::clone(&node), memcached.clone());
+        let (clients, node, memcached, redis) = (clients.clone(), Arc::clone(&node), memcached.clone(), redis.clone());
         tokio::spawn(async move {
             let mut connection = Connection { first: None, stream };
             // If this fails, the other side has closed the connection.
@@ -74,6 +81,7 @@ async fn accept(
                     LINK_FIRST_BYTE => node.replication().serve_link(connection, None).await,
                     // A simulated node has one port. HTTP/2 begins with a capital.
                     b'a'..=b'z' => cirrus_memcached::serve(&memcached, Box::new(connection), &()).await,
+                    b'*' => redis.serve(Box::new(connection), String::new(), &()).await,
                     _ => drop(clients.send(Ok(connection))),
                 }
             }

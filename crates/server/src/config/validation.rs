@@ -69,8 +69,10 @@ pub(crate) fn validate(config: &ServerConfig) -> Result<(), ConfigError> {
 fn addresses(config: &ServerConfig) -> Result<(), ConfigError> {
     let (listen_host, _) = host_and_port("listen", &config.listen)?;
     host_and_port("http_listen", &config.http_listen)?;
-    if !config.memcached.listen.is_empty() {
-        host_and_port("memcached.listen", &config.memcached.listen)?;
+    for (name, address) in [("redis.listen", &config.redis.listen), ("memcached.listen", &config.memcached.listen)] {
+        if !address.is_empty() {
+            host_and_port(name, address)?;
+        }
     }
     require(!config.memcached.user.contains('}'), "memcached.user", "has a }, which no hash tag can have")?;
     for address in &config.join {

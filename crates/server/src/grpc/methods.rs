@@ -56,7 +56,7 @@ pub(super) fn all() -> HashMap<String, Method> {
     }
     let unary = methods! {
         unary:
-            GetRequest, PutRequest, DeleteRequest, IncrementRequest, BatchRequest, TransactRequest,
+            GetRequest, PutRequest, DeleteRequest, IncrementRequest, BatchRequest, TransactRequest, RedisExecuteRequest,
             UploadLibraryRequest, ActivateLibraryRequest, RollbackLibraryRequest, SetLibraryLimitsRequest,
             ListLibrariesRequest, ListLibraryVersionsRequest, GetLibraryRequest, DeleteLibraryRequest, CallRequest,
             ListRunningCallsRequest, KillCallRequest, ScheduleProcedureRequest, ListSchedulesRequest,
@@ -86,7 +86,7 @@ pub(super) fn all() -> HashMap<String, Method> {
 
 fn method<O: Operation>(expected: Expected, serve: fn(Call) -> Pending) -> (String, Method) {
     let message_bytes_max = match O::NAME.split('/').next() {
-        Some("KeyValue" | "Procedures" | "Sql" | "History") => MESSAGE_BYTES_MAX,
+        Some("KeyValue" | "Procedures" | "Sql" | "History" | "Redis") => MESSAGE_BYTES_MAX,
         Some("Security") => SECURITY_MESSAGE_BYTES_MAX,
         _ => ADMIN_MESSAGE_BYTES_MAX,
     };

@@ -79,6 +79,7 @@ impl Connections {
             }
             let number = self.next_number.fetch_add(1, Ordering::Relaxed);
             let Some(state) = self.table.take(number, &stream) else { continue };
+            state.peer.get_or_init(|| address);
             return (Connection { stream, number, state, table: Arc::clone(&self.table), counts_bytes: true }, address);
         }
     }

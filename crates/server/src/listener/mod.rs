@@ -7,6 +7,7 @@
 mod accept;
 mod counted_body;
 mod credentials;
+mod pooled;
 mod state;
 mod table;
 mod transport;
@@ -17,3 +18,4 @@ pub(crate) use self::credentials::HeaderCredentials;
 pub(crate) use self::state::{ConnectionState, RequestInfo};
 pub(crate) use self::table::{ConnectionTable, Protocol, Timeouts};
 pub(crate) use self::transport::Opened;
+pub(crate) use pooled::serve_each;

@@ -34,6 +34,8 @@ pub(crate) struct ConnectionState {
     pub(super) waiting: Arc<ConnectionAnswers>,
     /// Set if the connection uses TLS, with the client's certificate if it has shown one.
     pub(crate) tls: OnceLock<Option<Certified>>,
+    /// The client's address.
+    pub(crate) peer: OnceLock<std::net::SocketAddr>,
     /// The share of the last request's caller.
     account: AtomicU64,
     user: AtomicU64,
@@ -71,6 +73,7 @@ impl ConnectionState {
             next_request: AtomicU64::new(0),
             waiting: Arc::new(ConnectionAnswers::new(Arc::clone(answers))),
             tls: OnceLock::new(),
+            peer: OnceLock::new(),
             account: AtomicU64::new(0),
             user: AtomicU64::new(0),
             permit: Mutex::default(),

@@ -116,8 +116,8 @@ pub(crate) struct ConnectionTable {
 pub(crate) enum Protocol {
     Http1,
     Http2,
-    /// Its clients' pools open connections long before they use them.
-    Memcached,
+    /// Those of Redis and memcached, whose clients' pools open connections long before they use them.
+    Pooled,
 }
 
 impl ConnectionTable {
@@ -137,7 +137,7 @@ impl ConnectionTable {
             opening_bytes: match protocol {
                 Protocol::Http1 => u64::MAX,
                 Protocol::Http2 => HTTP2_OPENING_BYTES,
-                Protocol::Memcached => 0,
+                Protocol::Pooled => 0,
             },
             timeouts,
             answers,

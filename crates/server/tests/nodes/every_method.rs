@@ -89,6 +89,11 @@ fn request(method: &str, user: &str) -> Option<Request> {
         "KeyValue/Pipeline#increment" => pipelined(Pipelined::Increment(increment)),
         "KeyValue/Pipeline#batch" => pipelined(Pipelined::Batch(batch)),
         "KeyValue/Pipeline#transact" => pipelined(Pipelined::Transact(transact)),
+        "Redis/Execute" => {
+            let units =
+                vec![v1::RedisUnit { commands: "*2\r\n$4\r\nLLEN\r\n$1\r\nl\r\n".into(), ..Default::default() }];
+            v1::RedisExecuteRequest { key: prefix, within_user: true, units, ..Default::default() }.encode_to_vec()
+        }
         "KeyValue/Scan" => v1::ScanRequest { prefix, ..Default::default() }.encode_to_vec(),
         "KeyValue/Watch" => v1::WatchRequest { prefix, ..Default::default() }.encode_to_vec(),
         "Changes/Follow" => v1::FollowRequest { user: key, ..Default::default() }.encode_to_vec(),

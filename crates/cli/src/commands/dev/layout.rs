@@ -7,7 +7,7 @@ use crate::arguments::DevArgs;
 use crate::scheduling::worker_threads;
 
 /// With more nodes, the ranges of ports would overlap.
-const MEMCACHED_NODES_MAX: u16 = 40;
+const NODES_WITH_ALL_PORTS_MAX: u16 = 20;
 
 /// One node of a local cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,6 +16,7 @@ pub(crate) struct NodePlan {
     /// host:port
     pub(crate) address: String,
     pub(crate) http_address: String,
+    pub(crate) redis_address: Option<String>,
     pub(crate) memcached_address: Option<String>,
     pub(crate) log: PathBuf,
     directory: PathBuf,
@@ -44,7 +45,9 @@ impl NodePlan {
                     node_id: u64::from(number),
                     address: address(args.base_port + number),
                     http_address: address(args.base_port + 80 + number),
-                    memcached_address: (args.nodes <= MEMCACHED_NODES_MAX)
+                    redis_address: (args.nodes <= NODES_WITH_ALL_PORTS_MAX)
+                        .then(|| address(args.base_port + 60 + number)),
+                    memcached_address: (args.nodes <= NODES_WITH_ALL_PORTS_MAX)
                         .then(|| address(args.base_port + 40 + number)),
                     log: directory.join("node.log"),
                     directory,

@@ -167,7 +167,9 @@ fn prepare_security(args: &mut DevArgs) -> Result<Credentials, CommandError> {
 /// Checks that all ports are free, since an error is easier to understand here than in a node's log.
 fn check_ports(plans: &[NodePlan]) -> Result<(), CommandError> {
     for plan in plans {
-        for address in [&plan.address, &plan.http_address].into_iter().chain(&plan.memcached_address) {
+        for address in
+            [&plan.address, &plan.http_address].into_iter().chain(&plan.redis_address).chain(&plan.memcached_address)
+        {
             TcpListener::bind(address).map_err(|error| {
                 CommandError::local(format!("node {} cannot listen on {address}: {error}", plan.node_id))
             })?;
@@ -193,6 +195,7 @@ fn announce(
                     "node_id": plan.node_id,
                     "address": plan.address,
                     "http_address": plan.http_address,
+                    "redis_address": plan.redis_address,
                     "memcached_address": plan.memcached_address,
                     "pid": pid,
                     "log": plan.log,
@@ -214,6 +217,9 @@ fn announce(
             let who =
                 if is_listed { "Your `cirrus` commands find this cluster. Other programs need" } else { "To use it" };
             output::line(format!("\n{who}:\nexport CIRRUS_ENDPOINTS={}{credentials}\n", endpoints.join(",")))?;
+            if let Some((redis, memcached)) = plans[0].redis_address.as_ref().zip(plans[0].memcached_address.as_ref()) {
+                output::line(format!("Redis: {redis}, memcached: {memcached}"))?;
+            }
             let login = if admin.is_some() { " (sign in with a token from `cirrus token create`)" } else { "" };
             output::line(format!("Console: {console}{login}\n"))?;
             output::line(format!(

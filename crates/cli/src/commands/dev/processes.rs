@@ -40,6 +40,7 @@ impl Process {
             .env_remove("CIRRUS_ADVERTISE")
             .env_remove("CIRRUS_JOIN")
             .env_remove("CIRRUS_HTTP_ADVERTISE")
+            .env("CIRRUS_REDIS_LISTEN", plan.redis_address.as_deref().unwrap_or_default())
             .env("CIRRUS_MEMCACHED_LISTEN", plan.memcached_address.as_deref().unwrap_or_default())
             .env(
                 "CIRRUS_MEMCACHED_ALLOW_FLUSH",

@@ -1,0 +1,46 @@
+//! What connections need from their node.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::limits::Limits;
+use cirrus_proto::v1::{
+    KeyValuePair, RedisExecuteRequest, RedisExecuteResponse, ScanRequest, StatusResponse, WatchRequest, WatchResponse,
+};
+use futures::stream::BoxStream;
+
+/// Memory that counts towards a limit until this is dropped.
+pub type Permit = Box<dyn Send + Sync>;
+
+/// Verifies one connection's credentials.
+#[async_trait]
+pub trait Login: Sync {
+    /// `secret` is a name and a password. Without one, the connection's certificate counts, if anything does.
+    async fn log_in(&self, secret: Option<[&[u8]; 2]>) -> Result<Arc<dyn Backend>, Failure>;
+}
+
+/// The cluster, as one caller may use it. Requests are retried through a change of leader.
+#[async_trait]
+pub trait Backend: Send + Sync {
+    /// Returns who has logged in.
+    fn caller(&self) -> &Caller;
+    /// Returns the current limits.
+    fn limits(&self) -> Limits;
+    /// Returns the node's time, in Unix milliseconds.
+    fn now_ms(&self) -> u64;
+    /// Takes memory from the caller's share of the node's buffers.
+    fn reserve(&self, bytes: usize) -> Result<Permit, Failure>;
+    /// Runs work, and charges its time to the caller.
+    fn measure(&self, work: &mut dyn FnMut());
+    /// If the request may write, it takes effect at most once. After any failure but OUTCOME_UNKNOWN, it has changed nothing.
+    async fn execute(&self, request: RedisExecuteRequest, may_write: bool) -> Result<RedisExecuteResponse, Failure>;
+    /// Returns all pairs of a scan, which must have a limit.
+    async fn scan(&self, request: ScanRequest) -> Result<Vec<KeyValuePair>, Failure>;
+    /// See `KeyValue.Watch`.
+    async fn watch(&self, request: WatchRequest)
+    -> Result<BoxStream<'static, Result<WatchResponse, Failure>>, Failure>;
+    /// Returns the nodes and shards, as this node knows them.
+    async fn status(&self) -> Result<StatusResponse, Failure>;
+}

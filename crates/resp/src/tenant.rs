@@ -1,0 +1,63 @@
+//! What the connections with the same credentials share on one node. They share nothing with others, except for stored data.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use parking_lot::Mutex;
+
+use crate::backend::Backend;
+use crate::channels::Channels;
+use crate::client::Client;
+use crate::config::Config;
+use crate::feeds::Feeds;
+use crate::feeds::Sink;
+use crate::lanes::Lanes;
+use crate::script_cache::ScriptCache;
+use crate::waiters::Waiters;
+
+pub(crate) struct Tenant {
+    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) lanes: Arc<Lanes>,
+    pub(crate) waiters: Arc<Waiters>,
+    /// They wake the waiters.
+    pub(crate) changes: Arc<Feeds>,
+    pub(crate) channels: Arc<Channels>,
+    /// They fill the channels.
+    pub(crate) messages: Arc<Feeds>,
+    pub(crate) clients: Mutex<BTreeMap<u64, Arc<Client>>>,
+    pub(crate) scripts: Mutex<ScriptCache>,
+    pub(crate) config: Mutex<Config>,
+}
+
+impl Tenant {
+    pub(crate) fn new(backend: Arc<dyn Backend>) -> Arc<Tenant> {
+        let (waiters, channels) = (Arc::<Waiters>::default(), Arc::<Channels>::default());
+        let (woken, receivers) = (waiters.clone(), (channels.clone(), backend.clone()));
+        let wake: Sink = Arc::new(move |pair| {
+            woken.note_change(&pair);
+            tokio::task::consume_budget().boxed()
+        });
+        let deliver: Sink = Arc::new(move |pair| {
+            let (channels, backend) = receivers.clone();
+            async move { channels.deliver(&*backend, pair).await }.boxed()
+        });
+        let (changes, messages) = (Feeds::new(backend.clone(), wake), Feeds::new(backend.clone(), deliver));
+        let (clients, scripts, config) = Default::default();
+        Arc::new(Tenant {
+            lanes: Lanes::new(backend.clone()),
+            backend,
+            waiters,
+            changes,
+            channels,
+            messages,
+            clients,
+            scripts,
+            config,
+        })
+    }
+
+    pub(crate) fn clients(&self) -> Vec<Arc<Client>> {
+        self.clients.lock().values().cloned().collect()
+    }
+}

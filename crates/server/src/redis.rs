@@ -1,0 +1,108 @@
+//! Connects `cirrus-resp` to the frontend.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use cirrus_frontend::{Admission, Frontend, Messages, Session, Sessions, Transport};
+use cirrus_machine::Stream;
+use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::limits::Limits;
+use cirrus_proto::{Failure, v1};
+use cirrus_resp::{Backend, Login, Permit, Service, Settings};
+
+use crate::config::ServerConfig;
+
+/// The port for Redis's clients.
+#[derive(Clone)]
+pub(crate) struct RedisPort {
+    service: Arc<Service>,
+    frontend: Arc<Frontend>,
+    sessions: Arc<Sessions>,
+    buffers: Admission,
+}
+
+impl RedisPort {
+    pub(crate) fn new(frontend: &Arc<Frontend>, config: &ServerConfig, port_offset: i32) -> RedisPort {
+        let transfer_timeout = Duration::from_millis(config.limits.answer_idle_ms);
+        RedisPort {
+            service: Service::new(Settings { is_cluster: config.redis.cluster, port_offset, transfer_timeout }),
+            frontend: frontend.clone(),
+            sessions: Sessions::new(frontend.clone(), "Redis"),
+            buffers: Admission::new("KiB of Redis buffers", config.limits.answer_bytes >> 10),
+        }
+    }
+
+    /// Serves a connection until it ends.
+    pub(crate) async fn serve(&self, stream: Box<dyn Stream>, address: String, transport: &dyn Transport) {
+        cirrus_resp::serve(self.service.clone(), stream, address, &Accepted(self, transport)).await;
+    }
+}
+
+struct Accepted<'a>(&'a RedisPort, &'a dyn Transport);
+
+#[async_trait]
+impl Login for Accepted<'_> {
+    async fn log_in(&self, secret: Option<[&[u8]; 2]>) -> Result<Arc<dyn Backend>, Failure> {
+        let Accepted(RedisPort { frontend, sessions, buffers, .. }, transport) = self;
+        Ok(Arc::new(LoggedIn {
+            session: sessions.log_in(*transport, secret).await?,
+            frontend: frontend.clone(),
+            buffers: buffers.clone(),
+        }))
+    }
+}
+
+struct LoggedIn {
+    session: Session,
+    frontend: Arc<Frontend>,
+    buffers: Admission,
+}
+
+#[async_trait]
+impl Backend for LoggedIn {
+    fn caller(&self) -> &Caller {
+        self.session.client().caller()
+    }
+
+    fn limits(&self) -> Limits {
+        self.frontend.limits()
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.frontend.now_ms()
+    }
+
+    fn reserve(&self, bytes: usize) -> Result<Permit, Failure> {
+        Ok(Box::new(self.buffers.admit_weighted(self.session.client().share(), bytes.div_ceil(1024))?))
+    }
+
+    fn measure(&self, work: &mut dyn FnMut()) {
+        self.session.measure(work);
+    }
+
+    async fn execute(
+        &self,
+        request: v1::RedisExecuteRequest,
+        may_write: bool,
+    ) -> Result<v1::RedisExecuteResponse, Failure> {
+        let attempt = |id, is_first_attempt| v1::RedisExecuteRequest {
+            request_id: Some(id),
+            is_first_attempt,
+            ..request.clone()
+        };
+        if may_write { self.session.write(attempt).await } else { self.session.read(request).await }
+    }
+
+    async fn scan(&self, request: v1::ScanRequest) -> Result<Vec<v1::KeyValuePair>, Failure> {
+        self.session.scan(request).await
+    }
+
+    async fn watch(&self, request: v1::WatchRequest) -> Result<Messages<v1::WatchResponse>, Failure> {
+        self.session.read(request).await
+    }
+
+    async fn status(&self) -> Result<v1::StatusResponse, Failure> {
+        self.session.read(v1::StatusRequest::default()).await
+    }
+}
