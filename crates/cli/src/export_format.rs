@@ -17,6 +17,11 @@ pub(crate) enum Line {
         cluster_id: String,
         at_ms: u64,
     },
+    Collection {
+        key: Text,
+        expires_at_ms: u64,
+        commands: Vec<Vec<Text>>,
+    },
     Database {
         user: Text,
         dbname: String,

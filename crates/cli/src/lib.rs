@@ -11,6 +11,7 @@
 //! - `get` and `proc call` print text without quotation marks, so that a shell can use it.
 
 mod arguments;
+mod collection_dump;
 mod commands;
 mod dev_socket;
 mod export_format;

@@ -36,6 +36,16 @@ pub(crate) enum ImportCommand {
         #[command(flatten)]
         keys: KeyOptions,
     },
+    /// Keys of all types from a running Redis, with their expiries. Each numbered database goes into the same one here.
+    Redis {
+        /// `redis://USER:PASSWORD@HOST:PORT/DATABASE`, or `rediss://` for TLS. Only the host is needed. REDISCLI_AUTH holds a password.
+        url: String,
+        /// Give the keys to this user instead.
+        #[arg(long)]
+        user: Option<String>,
+        #[command(flatten)]
+        keys: KeyOptions,
+    },
     /// SQLite databases from the files in a directory. Databases that the cluster already has stay as they are.
     Databases {
         directory: PathBuf,

@@ -7,19 +7,23 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use cirrus_client::json::{pair_to_json, to_json};
-use cirrus_client::v1::{MissedTicks, ScanRequest, SqlDatabase, SqlDatabaseInfo, SqlExportRequest, SqlListRequest};
+use cirrus_client::v1::{
+    KeyValuePair, MissedTicks, ScanRequest, SqlDatabase, SqlDatabaseInfo, SqlExportRequest, SqlListRequest, ValueType,
+};
 use cirrus_client::{Client, ClientError, Reason};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
 use serde::Serialize;
 
 use crate::arguments::Global;
+use crate::collection_dump;
 use crate::export_format::{FORMAT, Line, Migration, Pin, Text};
 use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
 use crate::output;
 
 const DATABASES_AT_ONCE: usize = 4;
+const KEYS_AT_ONCE: usize = 8;
 
 struct Export {
     client: Client,
@@ -114,10 +118,13 @@ impl Export {
     }
 
     async fn keys(&mut self) -> Result<(), CommandError> {
-        let mut pairs = self.client.raw().scan(ScanRequest::default());
-        while let Some(pair) = pairs.try_next().await? {
-            let mut line = pair_to_json(&pair, false);
-            line["type"] = "key".into();
+        let client = self.client.clone();
+        let mut lines = client
+            .raw()
+            .scan(ScanRequest::default())
+            .map(|pair| async { key(&client, pair?).await })
+            .buffered(KEYS_AT_ONCE);
+        while let Some(line) = lines.try_next().await? {
             self.write(&line)?;
         }
         Ok(())
@@ -156,6 +163,20 @@ impl Export {
         }
         Ok(())
     }
+}
+
+async fn key(client: &Client, pair: KeyValuePair) -> Result<serde_json::Value, CommandError> {
+    if pair.value_type() == ValueType::STRING {
+        let mut line = pair_to_json(&pair, false);
+        line["type"] = "key".into();
+        return Ok(line);
+    }
+    let ask = async |command| Ok(collection_dump::execute(client, &pair.key, command, true).await?);
+    let commands = collection_dump::dump(&pair.key, pair.value_type().name(), ask).await;
+    let commands =
+        commands.map_err(|error| CommandError::local(format!("key {}: {error}", output::cell(&pair.key))))?;
+    let commands = commands.into_iter().map(|words| words.into_iter().map(Text).collect()).collect();
+    Ok(serde_json::json!(Line::Collection { key: Text(pair.key), expires_at_ms: pair.expires_at_ms, commands }))
 }
 
 /// Returns `None` if the database was removed after it was listed.

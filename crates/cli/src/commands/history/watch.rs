@@ -70,6 +70,9 @@ fn print(format: Format, change: &Change, position: &str) -> io::Result<()> {
         let pair = changed.pair.clone().unwrap_or_default();
         let value = match changed.removed {
             true => "was removed".to_owned(),
+            false if pair.value_type() != cirrus_client::v1::ValueType::STRING => {
+                format!("({})", pair.value_type().name())
+            }
             false => format!("= {}", output::short(shell_cell(&pair.value), pair.value.len())),
         };
         output::line(format!("{time}  {author}{transaction}  {} {value}", shell_cell(&pair.key)))?;

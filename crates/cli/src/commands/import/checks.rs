@@ -38,7 +38,7 @@ impl Sink<DatabaseFile> for Checks {
     }
 }
 
-fn checked<T: Content>(entries: Vec<(u64, T)>, check: impl Fn(&T) -> Result<(), Failure>) -> Stored {
+pub(super) fn checked<T: Content>(entries: Vec<(u64, T)>, check: impl Fn(&T) -> Result<(), Failure>) -> Stored {
     let mut stored = Stored::default();
     for (number, content) in entries {
         match check(&content) {

@@ -11,6 +11,7 @@ use cirrus_client::v1::{
 use cirrus_client::{Client, ClientError, Failure, Reason};
 
 use super::checks::Checks;
+use super::collections::{Collection, Collections};
 use super::databases::{DatabaseFile, Databases};
 use super::keys::{Keys, Pair, is_refused};
 use super::source::{Content, Sink, Stored};
@@ -23,6 +24,7 @@ const AUTHOR: &str = "cirrus import";
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Item {
     Key(Pair),
+    Collection(Collection),
     Database(DatabaseFile),
     Definition(Line),
 }
@@ -31,6 +33,7 @@ impl Content for Item {
     fn bytes(&self) -> usize {
         match self {
             Item::Key(pair) => pair.bytes(),
+            Item::Collection(collection) => collection.bytes(),
             Item::Database(database) => database.bytes(),
             Item::Definition(line) => serde_json::to_string(line).map_or(0, |text| text.len()),
         }
@@ -39,6 +42,7 @@ impl Content for Item {
     fn name(&self) -> String {
         match self {
             Item::Key(pair) => pair.name(),
+            Item::Collection(collection) => collection.name(),
             Item::Database(database) => database.name(),
             Item::Definition(line) => on_one_line(&match line {
                 Line::Schema { dbname, .. } => format!("schema {dbname}"),
@@ -52,28 +56,33 @@ impl Content for Item {
 }
 
 /// Passes each run of lines of one kind to that kind's sink.
-pub(super) struct Everything<K, D, L>(K, D, L);
+pub(super) struct Everything<K, D, L, C>(K, D, L, C);
 
 pub(super) fn in_cluster(client: Client, if_absent: bool) -> impl Sink<Item> {
     Everything(
         Keys::new(client.clone(), if_absent),
         Databases::new(client.clone()),
-        Definitions { client, if_absent, libraries: RefCell::default() },
+        Definitions { client: client.clone(), if_absent, libraries: RefCell::default() },
+        Collections { client, if_absent },
     )
 }
 
 pub(super) fn checked() -> impl Sink<Item> {
-    Everything(Checks, Checks, Checks)
+    Everything(Checks, Checks, Checks, Checks)
 }
 
-impl<K: Sink<Pair>, D: Sink<DatabaseFile>, L: Sink<Line>> Sink<Item> for Everything<K, D, L> {
+impl<K: Sink<Pair>, D: Sink<DatabaseFile>, L: Sink<Line>, C: Sink<Collection>> Sink<Item> for Everything<K, D, L, C> {
     async fn store(&self, entries: Vec<(u64, Item)>) -> Result<Stored, ClientError> {
         let (mut stored, mut entries) = (Stored::default(), entries.into_iter().peekable());
-        while let Some(kind) = entries.peek().map(|(_, item)| std::mem::discriminant(item)) {
-            let (mut keys, mut databases, mut definitions) = (Vec::new(), Vec::new(), Vec::new());
-            while let Some((number, item)) = entries.next_if(|(_, item)| std::mem::discriminant(item) == kind) {
+        // Strings and collections alternate all the time, so they share a run.
+        let run_of = |item: &Item| (matches!(item, Item::Database(_)), matches!(item, Item::Definition(_)));
+        while let Some(kind) = entries.peek().map(|(_, item)| run_of(item)) {
+            let (mut keys, mut databases, mut definitions, mut collections) =
+                (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+            while let Some((number, item)) = entries.next_if(|(_, item)| run_of(item) == kind) {
                 match item {
                     Item::Key(pair) => keys.push((number, pair)),
+                    Item::Collection(collection) => collections.push((number, collection)),
                     Item::Database(database) => databases.push((number, database)),
                     Item::Definition(line) => definitions.push((number, line)),
                 }
@@ -81,6 +90,7 @@ impl<K: Sink<Pair>, D: Sink<DatabaseFile>, L: Sink<Line>> Sink<Item> for Everyth
             stored.add(self.0.store(keys).await?);
             stored.add(self.1.store(databases).await?);
             stored.add(self.2.store(definitions).await?);
+            stored.add(self.3.store(collections).await?);
         }
         Ok(stored)
     }
@@ -267,7 +277,7 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
             };
             Ok(client.admin().schedule_procedure(request).await?.created)
         }
-        Line::Begin { .. } | Line::Database { .. } | Line::End { .. } => {
+        Line::Begin { .. } | Line::Collection { .. } | Line::Database { .. } | Line::End { .. } => {
             Err(Failure::internal("this line is no definition").into())
         }
     }

@@ -55,6 +55,11 @@ impl JsonLines {
                     migration,
                 })))
             }
+            Line::Collection { key, expires_at_ms, commands } => {
+                let commands =
+                    commands.into_iter().map(|words| words.into_iter().map(|word| word.0).collect()).collect();
+                Ok(Some(Item::Collection(super::collections::Collection { key: key.0, expires_at_ms, commands })))
+            }
             definition => Ok(Some(Item::Definition(definition))),
         }
     }
@@ -108,6 +113,9 @@ fn pair(value: Value) -> Result<Pair, String> {
     let Value::Object(mut fields) = value else {
         return Err("must be an object with key and value".to_owned());
     };
+    if fields.contains_key("value_type") {
+        return Err("is a collection, whose elements only `cirrus export` prints".to_owned());
+    }
     let pair = Pair {
         key: bytes(&mut fields, "key")?,
         value: bytes(&mut fields, "value")?,

@@ -11,6 +11,7 @@
 
 mod absent_keys;
 mod checks;
+mod collections;
 mod databases;
 mod everything;
 pub(crate) mod fuzz;
@@ -19,6 +20,7 @@ mod keys;
 mod lightcloud;
 mod lines;
 mod path_pattern;
+mod redis;
 mod run;
 mod source;
 mod summary;
@@ -46,13 +48,15 @@ pub(super) async fn run(global: &Global, command: ImportCommand) -> Outcome {
         }
         ImportCommand::Json { file, keys } => {
             let source = JsonLines::open(&file).map_err(CommandError::local)?;
-            match keys.options.dry_run {
-                true => run::run(global.output, keys.options, source, everything::checked()).await,
-                false => {
-                    let sink = everything::in_cluster(global.client().await?, keys.if_absent);
-                    run::run(global.output, keys.options, source, sink).await
-                }
-            }
+            store_items(global, source, keys).await
+        }
+        ImportCommand::Redis { keys, .. } if keys.options.skip > 0 => {
+            Err(CommandError::local("--skip: Redis lists its keys in no fixed order; repeat the import from the start"))
+        }
+        ImportCommand::Redis { url, user, keys } => {
+            let source =
+                redis::Redis::open(&url, user.as_deref()).map_err(|error| CommandError::local(format!("{error:#}")))?;
+            store_items(global, source, keys).await
         }
         ImportCommand::TokyoCabinet { file, lightcloud, keys } => {
             let source = TokyoCabinet::open(&file).map_err(CommandError::local)?;
@@ -85,5 +89,15 @@ async fn store_keys(global: &Global, source: impl Source<Content = Pair>, keys: 
     match keys.options.dry_run {
         true => run::run(global.output, keys.options, source, Checks).await,
         false => run::run(global.output, keys.options, source, Keys::new(global.client().await?, keys.if_absent)).await,
+    }
+}
+
+async fn store_items(global: &Global, source: impl Source<Content = everything::Item>, keys: KeyOptions) -> Outcome {
+    match keys.options.dry_run {
+        true => run::run(global.output, keys.options, source, everything::checked()).await,
+        false => {
+            let sink = everything::in_cluster(global.client().await?, keys.if_absent);
+            run::run(global.output, keys.options, source, sink).await
+        }
     }
 }

@@ -19,6 +19,7 @@ pub(super) async fn run<S: Source>(
 ) -> Outcome {
     let mut signals = StopSignals::listen()?;
     let mut summary = Summary::new(source.unit(), options, format);
+    summary.can_skip = S::HAS_FIXED_ORDER;
     let mut windows = windows::read(source, options.skip, options.keep_going);
     loop {
         let window = tokio::select! {

@@ -11,6 +11,8 @@ pub(super) const ENTRY_BYTES_MAX: u64 = 128 * 1024 * 1024;
 pub(super) trait Source: Send + 'static {
     /// The content of the entries.
     type Content: Content;
+    /// Whether a later import can skip the entries that this one has stored.
+    const HAS_FIXED_ORDER: bool = true;
 
     /// Returns the word to use for an entry in messages, such as "line".
     fn unit(&self) -> &'static str;

@@ -20,6 +20,8 @@ pub(super) struct Summary {
     refused: u64,
     /// All entries up to this number have been processed.
     through: u64,
+    /// Whether the entries have the same numbers each time.
+    pub(super) can_skip: bool,
 }
 
 impl Summary {
@@ -34,6 +36,7 @@ impl Summary {
             total: Stored::default(),
             refused: 0,
             through: options.skip,
+            can_skip: true,
         }
     }
 
@@ -87,6 +90,9 @@ impl Summary {
             0 => String::new(),
             refused => format!(", but for {refused} refused"),
         };
+        if !self.can_skip {
+            return error.map_message(|message| format!("{message}. The import is incomplete, and can be repeated"));
+        }
         let done = format!("Done up to {unit} {through}{but}; --skip {through} goes on behind it");
         error.map_message(|message| format!("{message}. {done}")).with("skip", through.to_string())
     }

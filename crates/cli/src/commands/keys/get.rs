@@ -19,6 +19,9 @@ pub(crate) async fn run(global: &Global, args: GetArgs) -> Outcome {
         Some(at_ms) => {
             let request = HistoryGetRequest { key: key.clone(), moment: Some(Moment::at(at_ms)) };
             let pair = global.patient_client().await?.raw().send(request).await?.pair;
+            if let Some(Err(failure)) = pair.as_ref().map(|pair| pair.value_type().check_is_string()) {
+                return Err(cirrus_client::ClientError::from(failure).into());
+            }
             let found = |KeyValuePair { value, version, expires_at_ms, flags, .. }| GetResponse {
                 found: true,
                 value,

@@ -56,7 +56,9 @@ async fn print_tables(mut pairs: Pairs, keys_only: bool) -> Outcome {
 
 fn row(pair: &KeyValuePair, keys_only: bool) -> Vec<String> {
     let mut row = vec![shell_cell(&pair.key), pair.version.to_string()];
-    if !keys_only {
+    if !keys_only && pair.value_type() != cirrus_client::v1::ValueType::STRING {
+        row.push(format!("({})", pair.value_type().name()));
+    } else if !keys_only {
         row.push(output::short(shell_cell(&pair.value), pair.value.len()));
     }
     row
