@@ -1,6 +1,8 @@
 import { toText } from "./bytes.js";
 import type { KeyValuePair } from "./generated/cirrus/v1/common_pb.js";
 
+const VALUE_TYPES = ["string", "list", "hash", "set", "zset", "stream"] as const;
+
 /** A key with its value. */
 export class Entry {
   readonly key: Uint8Array;
@@ -10,13 +12,16 @@ export class Entry {
   /** In Unix milliseconds. Missing if the value never expires. */
   readonly expiresAtMs: number | undefined;
   readonly flags: number;
+  /** Scans and watchers also see Redis's collections, whose `value` is empty. */
+  readonly valueType: (typeof VALUE_TYPES)[number];
 
-  constructor(pair: Omit<KeyValuePair, "$typeName">) {
+  constructor(pair: Omit<KeyValuePair, "$typeName" | "valueType"> & Partial<Pick<KeyValuePair, "valueType">>) {
     this.key = pair.key;
     this.value = pair.value;
     this.version = Number(pair.version);
     this.expiresAtMs = Number(pair.expiresAtMs) || undefined;
     this.flags = pair.flags;
+    this.valueType = VALUE_TYPES[pair.valueType ?? 0];
   }
 
   /** Throws a `TypeError` if the key is not UTF-8. */

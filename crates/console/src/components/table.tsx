@@ -56,10 +56,10 @@ export function usePages<Start>(first: Start): [Start, (next: Start | undefined)
     (starts.length > 1 || next !== undefined) && (
       <div class="row end">
         <span class="muted">Page {starts.length}</span>
-        <button disabled={starts.length === 1} onClick={() => turn(starts.slice(0, -1))}>
+        <button type="button" disabled={starts.length === 1} onClick={() => turn(starts.slice(0, -1))}>
           Previous
         </button>
-        <button disabled={next === undefined} onClick={() => turn([...starts, next!])}>
+        <button type="button" disabled={next === undefined} onClick={() => turn([...starts, next!])}>
           Next
         </button>
       </div>

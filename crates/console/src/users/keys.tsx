@@ -10,6 +10,7 @@ import { PAGE_ROWS, Table, usePages } from "../components/table";
 import { size, time } from "../format";
 import { useDebounced, useQuery } from "../requests";
 import { db, hasReason, nodeTimeMs } from "../session";
+import { Elements, summary } from "./collection";
 import { may } from "./rights";
 
 export function Keys({ user }: { user: string }) {
@@ -89,8 +90,8 @@ function KeyList({ user, prefix, mayWrite }: { user: string; prefix: string; may
             }
             columns={[
               ["Key", ({ key }) => escapeBytes(key), "data"],
-              ["Value", ({ value }) => preview(value), "data"],
-              ["Size", ({ value }) => size(value.length), "number"],
+              ["Value", (pair) => summary(pair), "data"],
+              ["Size", ({ value, valueType }) => (valueType ? "" : size(value.length)), "number"],
               ["Expires", ({ expiresAtMs }) => time(expiresAtMs), "narrow"],
               ["Actions", (pair) => <KeyActions pair={pair} mayWrite={mayWrite} onChange={page.reload} />, "actions"],
             ]}
@@ -103,9 +104,9 @@ function KeyList({ user, prefix, mayWrite }: { user: string; prefix: string; may
 }
 
 function KeyActions({ pair, mayWrite, onChange }: { pair: KeyValuePair; mayWrite: boolean; onChange: () => void }) {
-  const { key, value, flags, expiresAtMs } = pair;
+  const { key, value, flags, expiresAtMs, valueType } = pair;
   const isCut = value.length > SHOWN_BYTES_MAX;
-  const isEditable = mayWrite && !isCut;
+  const isEditable = mayWrite && !isCut && !valueType;
   const condition = { version: Number(pair.version) };
   const change = (write: Promise<unknown>) =>
     write.then(onChange, (error: unknown) => {
@@ -126,7 +127,7 @@ function KeyActions({ pair, mayWrite, onChange }: { pair: KeyValuePair; mayWrite
         confirm="Replace the value"
         onConfirm={isEditable ? save : undefined}
       >
-        <ValueField value={value} readOnly={!isEditable} />
+        {valueType ? <Elements pair={pair} /> : <ValueField value={value} readOnly={!isEditable} />}
         {isCut && (
           <p>
             These are the first {size(SHOWN_BYTES_MAX)}. For the whole value, use <code>cirrus get</code> and <code>cirrus put</code>.
@@ -142,8 +143,8 @@ function KeyActions({ pair, mayWrite, onChange }: { pair: KeyValuePair; mayWrite
           isDestructive
           onConfirm={() => change(db.delete(key, { condition }))}
         >
-          <p>Its value of {size(value.length)} will be lost:</p>
-          <pre>{preview(value)}</pre>
+          <p>{valueType ? "All of its elements" : `Its value of ${size(value.length)}`} will be lost:</p>
+          <pre>{summary(pair)}</pre>
         </DialogButton>
       )}
     </>

@@ -1,12 +1,13 @@
 import { Cause, type Change, Changes } from "cirrus-db/v1/changes";
 import { useState } from "preact/hooks";
-import { escapeBytes, escapeText, preview, unescapeBytes } from "../bytes";
+import { escapeBytes, escapeText, unescapeBytes } from "../bytes";
 import { Badge, Empty, Loaded, Notice, Requires } from "../components/feedback";
 import { Field, Form, Select } from "../components/form";
 import { Card } from "../components/layout";
 import { time, words } from "../format";
 import { TAIL_LENGTH, useTail } from "../requests";
 import { db, nodeTimeMs } from "../session";
+import { summary } from "./collection";
 import { type PastMoment, Restore } from "./restore";
 
 const PERIODS = [
@@ -23,7 +24,7 @@ function summarize(change: Change) {
   const lines = [
     ...change.keys
       .slice(0, LINES_MAX)
-      .map(({ pair, removed }) => `${escapeBytes(pair!.key)} ${removed ? "removed" : `= ${preview(pair!.value, 60)}`}`),
+      .map(({ pair, removed }) => `${escapeBytes(pair!.key)} ${removed ? "removed" : `= ${summary(pair!, 60)}`}`),
     ...change.databases
       .slice(0, LINES_MAX)
       .map(({ database, removed }) => `database ${escapeText(database!.dbname)}${removed ? " removed" : ""}`),

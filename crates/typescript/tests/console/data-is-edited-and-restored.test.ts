@@ -1,6 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Operation } from "cirrus-db";
+import { Redis } from "cirrus-db/v1/redis";
 import { launch, Visitor } from "../browser.js";
 import { TestCluster } from "../nodes/cluster.js";
 
@@ -18,6 +19,22 @@ test("in the console", async (context) => {
       await visitor.go(path);
       await page.getByRole("alert").first().waitFor({ state: "detached" });
       await visitor.inspect(`empty-${path.replaceAll("/", "-")}`);
+    }
+  });
+
+  await context.test("the elements of each type of collection are shown, page by page", async () => {
+    const bytes = (text: string) => new TextEncoder().encode(text);
+    const many = Array.from({ length: 21 }, (_, index) => `job-${index}`).join(" ");
+    const commands = bytes(`RPUSH l ${many}\nHSET h name Cy\nSADD s red\nZADD z 2.5 best\nXADD x 7 event login\n`);
+    await db.raw.send(Redis.method.execute, { key: bytes("{cy}"), withinUser: true, units: [{ commands }] });
+    await visitor.go("users/cy/keys");
+    await visitor.sees("(sorted set)");
+    for (const [key, text] of Object.entries({ h: "Cy", s: "red", z: "2.5", x: "event login", l: "job-20" })) {
+      await visitor.click("View", `{cy}${key}`);
+      if (key === "l") await visitor.click("Next");
+      await page.getByRole("cell", { name: text, exact: true }).waitFor();
+      if (key === "z") await visitor.inspect("keys-collection");
+      await visitor.confirm("Close");
     }
   });
 
