@@ -98,6 +98,7 @@ pub struct TestCluster {
 struct Node {
     listen: SocketAddr,
     http: SocketAddr,
+    redis: SocketAddr,
     memcached: SocketAddr,
     /// Sockets that reserve the node's ports, so that no other test takes them while the node is down.
     _reserved: Vec<UdpSocket>,
@@ -114,11 +115,12 @@ impl Node {
     fn prepare(parent: &Path, node_id: u64) -> Result<Node> {
         let directory = parent.join(format!("node-{node_id}"));
         let log = directory.with_extension("log");
-        let ([listen, http, memcached], _reserved) = reserve_ports()?;
+        let ([listen, http, redis, memcached], _reserved) = reserve_ports()?;
         let binary = cirrus_binary()?;
         Ok(Node {
             listen,
             http,
+            redis,
             memcached,
             _reserved,
             directory,
@@ -240,7 +242,9 @@ impl TestCluster {
         command.args(["--shards", &self.options.shards.to_string()]);
         command.args(["--expect", &everyone.len().to_string(), "--join", &everyone.join(",")]);
         command.envs(self.options.timeouts.of_nodes()?.iter().copied()).envs(self.options.environment.clone());
-        command.env("CIRRUS_MEMCACHED_LISTEN", node.memcached.to_string());
+        command
+            .env("CIRRUS_MEMCACHED_LISTEN", node.memcached.to_string())
+            .env("CIRRUS_REDIS_LISTEN", node.redis.to_string());
         if self.options.faults {
             command.envs(faults::environment(&node.directory)?);
         }
@@ -321,6 +325,11 @@ impl TestCluster {
     /// Returns a node's HTTP address.
     pub fn http_address(&self, node_id: u64) -> Result<SocketAddr> {
         Ok(self.of(node_id)?.http)
+    }
+
+    /// Returns the address at which a node speaks Redis's protocol.
+    pub fn redis_address(&self, node_id: u64) -> Result<SocketAddr> {
+        Ok(self.of(node_id)?.redis)
     }
 
     /// Returns the address at which a node speaks memcached's protocols.

@@ -11,6 +11,7 @@
 //! - [`node_client`] sends requests to one node without retries, and distinguishes a refusal from an unknown outcome;
 //! - [`command_line`] runs the binary as people and scripts do;
 //! - [`python`] creates environments for Python clients, and runs programs in them;
+//! - [`redis`] speaks Redis's protocol, starts a real Redis, and checks histories of lists;
 //! - [`pages`] runs the commands in the documentation, as its readers would;
 //! - [`sql`] sends requests for SQLite databases to one node;
 //! - [`sql_logic`] runs SQL logic tests on a cluster and on plain SQLite, and compares the answers;
@@ -38,6 +39,7 @@ pub mod outcome;
 pub mod placement;
 pub mod ports;
 mod programs;
+pub mod redis;
 pub mod replicas;
 pub mod secure_setup;
 pub mod shards;

@@ -144,7 +144,8 @@ impl SecureSetup {
 /// Returns a value for `--base-port`, and the sockets that reserve the ports of three nodes.
 pub fn reserve_dev_ports() -> Result<(u16, Vec<UdpSocket>)> {
     let reserve = |base_port: u16| {
-        let reserved = [1, 2, 3, 41, 42, 43, 81, 82, 83].into_iter().map(|offset| reserve_port(base_port + offset));
+        let reserved =
+            [1, 2, 3, 41, 42, 43, 61, 62, 63, 81, 82, 83].into_iter().map(|offset| reserve_port(base_port + offset));
         Some((base_port, reserved.collect::<Option<_>>()?))
     };
     (0..10_000).find_map(|_| reserve(rand::random_range(PORTS))).with_context(|| format!("no free ports in {PORTS:?}"))

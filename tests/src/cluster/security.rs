@@ -64,6 +64,14 @@ impl TestCluster {
         })
     }
 
+    /// Connects to a node's port for Redis, with TLS if the cluster needs it, and without credentials.
+    pub async fn redis(&self, node_id: u64) -> Result<crate::redis::RedisClient> {
+        let connector = self.config_as(&self.anonymous()?)?.connector;
+        Ok(crate::redis::RedisClient::new(Box::new(
+            connector.connect(&self.redis_address(node_id)?.to_string()).await?,
+        )))
+    }
+
     /// Returns the settings for a client with these credentials.
     pub fn config_as(&self, credentials: &Credentials) -> Result<ClientConfig> {
         let config = ClientConfig { timeout: REQUEST_TIMEOUT, ..ClientConfig::new(self.endpoints()) };

@@ -20,6 +20,10 @@ const S3_PACKAGES: [&str; 3] = ["moto[s3]==5.1.4", "flask==3.1.0", "flask-cors==
 const ORM_PACKAGES: [&str; 4] =
     ["sqlalchemy==2.1.10", "sqlalchemy-libsql==0.2.0", "libsql-experimental==0.0.55", "alembic==1.20.1"];
 
+/// `redis` parses replies with `hiredis` if it is there, which saves processor time. kombu needs `packaging` without saying so.
+const QUEUE_PACKAGES: [&str; 6] =
+    ["packaging==25.0", "rq==3.1.0", "celery==5.7.0", "kombu==5.7.0", "redis==8.2.1", "hiredis==3.5.0"];
+
 /// Runs a command, and returns its output. If the command fails, the error contains the output.
 pub async fn run(command: &mut Command, within: Duration) -> Result<String> {
     let name = format!("{:?}", command.as_std());
@@ -55,6 +59,12 @@ pub async fn with_s3() -> Result<PathBuf> {
 pub async fn with_sqlalchemy() -> Result<PathBuf> {
     let _held = lock("python-orm").await?;
     environment("python-orm", &ORM_PACKAGES, &ORM_PACKAGES.join(" ")).await
+}
+
+/// Returns a Python interpreter with RQ and Celery.
+pub async fn with_job_queues() -> Result<PathBuf> {
+    let _held = lock("python-queues").await?;
+    environment("python-queues", &QUEUE_PACKAGES, &QUEUE_PACKAGES.join(" ")).await
 }
 
 /// Returns a Python interpreter with the package `cirrus`: from the wheel that `CIRRUS_TEST_WHEEL` names, or else from the source and the

@@ -11,6 +11,7 @@
 //! | `live` | keeps live queries open | that their results are whole, never go back, and end up current |
 //! | `connections` | runs transactions that span requests, rollouts, and queries over all users | that each takes effect once, or not at all |
 //! | `memcached` | counts through memcached's protocol | that the node's own retries count nothing twice |
+//! | `redis` | appends to lists in MULTI, and blocks a worker | that the history is strictly serializable, and the worker is woken |
 //! | `post` | sets timers and sends messages | that each takes effect once and in order, also in restores |
 //! | `disaster` | destroys a majority, and recovers | that the survivors serve, and have the data |
 
@@ -24,6 +25,7 @@ mod ledger;
 mod live;
 mod memcached;
 mod post;
+mod redis;
 mod roles;
 mod spare;
 mod watchers;
@@ -94,6 +96,7 @@ impl Workloads {
             others.push(spawn_local(live::start(client, site).await?));
             others.push(spawn_local(connections::start(client, site).await?));
             others.push(spawn_local(memcached::run(config.connector.clone(), site.clone())));
+            others.push(spawn_local(redis::run(config.connector.clone(), site.clone())));
             others.push(post::start(client, site).await?);
         }
         let key_ring =

@@ -1,0 +1,76 @@
+//! Clients that misbehave cost bounded memory, and hold up nobody.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use anyhow::Result;
+
+use crate::client::connect;
+use crate::memory::Node;
+
+#[tokio::test]
+async fn a_malformed_request_gets_an_error_and_ends_its_connection() -> Result<()> {
+    let node = Node::new();
+    let cases = [
+        ("*9223372036854775808\r\n", "invalid multibulk length"),
+        ("*1\r\n$9223372036854775807\r\n", "invalid bulk length"),
+        ("*1\r\n$5000000\r\n", "the request has at least 5000016 bytes, above the limit of 4194304"),
+        (&"x".repeat(65_537), "too big inline request"),
+        ("POST / HTTP/1.1\r\n\r\nSET k 1\r\n", "this port does not speak HTTP"),
+    ];
+    for (request, problem) in cases {
+        let mut client = connect(&node);
+        client.write(request.as_bytes()).await?;
+        client.expect("", &format!("-ERR Protocol error: {problem}")).await?;
+        assert_eq!(client.read().await.unwrap_err().to_string(), "the connection is closed");
+    }
+    assert_eq!(node.reserved_bytes.load(Relaxed), 0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_small_command_cannot_ask_for_unbounded_work() -> Result<()> {
+    let mut client = connect(&Node::new());
+    client.expect("SADD s a\nSETRANGE big 1000000 x", "1000001").await?;
+    for command in ["SRANDMEMBER s -9000000000", "LCS big big", &format!("MGET{}", " big".repeat(5000))] {
+        client.expect(command, "-ERR RESULT_TOO_LARGE…").await?;
+    }
+    client.expect("MULTI\nDEL s\nSETBIT k 4000000000 1\nEXEC", "-ERR VALUE_TOO_LARGE…").await?;
+    client.expect("SCARD s", "1").await
+}
+
+#[tokio::test]
+async fn a_pipeline_may_be_sent_whole_before_any_reply_is_read() -> Result<()> {
+    let value = "x".repeat(1000);
+    connect(&Node::new()).expect(&format!("GETSET k {value}\n").repeat(5000), &value).await
+}
+
+#[tokio::test]
+async fn a_subscriber_that_never_reads_is_disconnected() -> Result<()> {
+    let (node, message) = (Node::new(), "x".repeat(100_000));
+    let [mut deaf, mut reader, mut publisher] = [&node; 3].map(connect);
+    for client in [&mut deaf, &mut reader] {
+        client.expect("SUBSCRIBE c", "[subscribe c 1]").await?;
+    }
+    for _ in 0..300 {
+        publisher.call(&format!("PUBLISH c {message}")).await?;
+        reader.expect("", "[message c xxx…").await?;
+        assert!(node.reserved_bytes.load(Relaxed) < 16 << 20);
+    }
+    publisher.expect("PUBSUB NUMSUB c", "[c 1]").await
+}
+
+#[tokio::test]
+async fn one_element_wakes_few_of_10_000_blocked_clients() -> Result<()> {
+    let node = Node::new();
+    let (mut blocked, mut pusher) = (Vec::from_iter((0..10_000).map(|_| connect(&node))), connect(&node));
+    for client in &mut blocked {
+        client.send("BRPOP jobs 0").await?;
+    }
+    pusher.await_blocked(10_000).await?;
+    let before = node.requests.load(Relaxed);
+    pusher.expect("LPUSH jobs a", "1").await?;
+    pusher.await_blocked(9999).await?;
+    assert!(node.requests.load(Relaxed) - before < 5);
+    drop(blocked);
+    pusher.await_blocked(0).await
+}

@@ -1,0 +1,9 @@
+//! Real connections and real commands, on one shard in memory.
+#![allow(clippy::unwrap_used)]
+
+mod client;
+mod connections;
+mod differential;
+mod limits;
+mod memory;
+mod scripts;
