@@ -75,10 +75,19 @@ impl Timing {
         }
     }
 
+    /// Returns how long a follower that has acknowledged a message needs no heartbeat, so that a busy group sends none.
+    fn heartbeat_suppression_ms(&self) -> u64 {
+        // It must be shorter than the interval, or each heartbeat would suppress the next. And the heartbeat after a suppressed one must
+        // still arrive well before an election.
+        let slack_ms = self.election_min_ms.saturating_sub(self.heartbeat_ms);
+        self.heartbeat_ms.min(slack_ms) / 2
+    }
+
     pub(crate) fn raft_config(&self, shard_id: u32) -> Result<Arc<openraft::Config>, openraft::ConfigError> {
         let config = openraft::Config {
             cluster_name: format!("shard-{shard_id}"),
             heartbeat_interval: self.heartbeat_ms,
+            heartbeat_min_interval: Some(self.heartbeat_suppression_ms()),
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
             enable_pre_vote: Some(true),
@@ -90,7 +99,7 @@ impl Timing {
             max_payload_entries: 4096,
             // Repeat the value, so that all pauses are equal. openraft would keep doubling a single value, up to a second, and a returning
             // follower would have to wait that long.
-            backoff: "50ms 50ms 50ms".to_owned(),
+            backoff: Some("50ms 50ms 50ms".to_owned()),
             ..openraft::Config::default()
         };
         Ok(Arc::new(config.validate()?))

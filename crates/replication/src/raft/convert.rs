@@ -8,9 +8,7 @@ use prost::Message as _;
 
 use crate::errors::Malformed;
 use crate::node::Node;
-use crate::raft::types::{
-    AppendRequest, Entry, LogId, Payload, ProposalBytes, StoredMembership, StreamAppendResult, Vote,
-};
+use crate::raft::types::{AppendRequest, AppendResult, Entry, LogId, Payload, ProposalBytes, StoredMembership, Vote};
 
 /// Maximum term and index to accept from other nodes. Larger ones are refused, so that adding to them cannot overflow.
 const NUMBER_MAX: u64 = u64::MAX >> 2;
@@ -136,28 +134,29 @@ pub(crate) fn append_from_pb(request: pb::AppendRequest) -> Result<AppendRequest
     })
 }
 
-pub(crate) fn append_result_to_pb(result: StreamAppendResult) -> pb::AppendResponse {
-    use openraft::raft::StreamAppendError;
+pub(crate) fn append_result_to_pb(result: AppendResult) -> pb::AppendResponse {
+    use openraft::raft::AppendError;
     use pb::append_response::Outcome;
     let outcome = match result {
         Ok(matched) => Outcome::Matched(pb::MatchedUpTo { log_id: matched.as_ref().map(log_id_to_pb) }),
-        Err(StreamAppendError::Conflict(at)) => Outcome::Conflict(log_id_to_pb(&at)),
-        Err(StreamAppendError::HigherVote(vote)) => Outcome::HigherVote(vote_to_pb(&vote)),
+        // Our message has no field for the hint, which would only shorten the leader's search.
+        Err(AppendError::Conflict { log_id, hint: _ }) => Outcome::Conflict(log_id_to_pb(&log_id)),
+        Err(AppendError::HigherVote(vote)) => Outcome::HigherVote(vote_to_pb(&vote)),
     };
     pb::AppendResponse { outcome: Some(outcome) }
 }
 
 /// Converts the result of an append request. Returns `Err` with a description if the follower reported a problem, or if the response is
 /// malformed.
-pub(crate) fn append_result_from_pb(response: pb::AppendResponse) -> Result<StreamAppendResult, String> {
-    use openraft::raft::StreamAppendError;
+pub(crate) fn append_result_from_pb(response: pb::AppendResponse) -> Result<AppendResult, String> {
+    use openraft::raft::AppendError;
     use pb::append_response::Outcome;
     match response.outcome {
         Some(Outcome::Matched(matched)) => Ok(Ok(matched.log_id.as_ref().map(log_id_from_pb))),
-        Some(Outcome::Conflict(at)) => Ok(Err(StreamAppendError::Conflict(log_id_from_pb(&at)))),
+        Some(Outcome::Conflict(at)) => Ok(Err(AppendError::Conflict { log_id: log_id_from_pb(&at), hint: None })),
         Some(Outcome::HigherVote(vote)) => {
             let vote = required_vote(&Some(vote), "AppendResponse").map_err(|error| error.to_string())?;
-            Ok(Err(StreamAppendError::HigherVote(vote)))
+            Ok(Err(AppendError::HigherVote(vote)))
         }
         Some(Outcome::Failed(problem)) => Err(problem),
         None => Err("append response without an outcome".to_owned()),

@@ -25,7 +25,7 @@ use crate::raft::convert::{
 };
 use crate::raft::lease::Lease;
 use crate::raft::replica_ids::added_at;
-use crate::raft::types::{AppendRequest, StreamAppendResult, TypeConfig, Vote};
+use crate::raft::types::{AppendRequest, AppendResult, TypeConfig, Vote};
 use crate::snapshot::budget::TransferBudget;
 use crate::snapshot::followers::Followers;
 use crate::snapshot::source::SnapshotSource;
@@ -40,7 +40,7 @@ const LINK_WAIT_PAUSE: Duration = Duration::from_millis(20);
 /// A stream is busy if its entries are less than this far apart. When they stop, the follower learns of the last commit this much later.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 
-type AppendResults<'s> = BoxStream<'s, Result<StreamAppendResult, RPCError<TypeConfig>>>;
+type AppendResults<'s> = BoxStream<'s, Result<AppendResult, RPCError<TypeConfig>>>;
 
 /// Creates the clients of one shard.
 pub(crate) struct NetworkFactory {
@@ -102,7 +102,7 @@ fn unexpected(what: &str) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::from_string(format!("unexpected answer to {what}")))
 }
 
-fn append_result(links: &Links, target: Target, body: Body) -> Result<StreamAppendResult, RPCError<TypeConfig>> {
+fn append_result(links: &Links, target: Target, body: Body) -> Result<AppendResult, RPCError<TypeConfig>> {
     match body {
         Body::Gone(_) => {
             links.set_gone(target);
@@ -118,11 +118,7 @@ fn append_result(links: &Links, target: Target, body: Body) -> Result<StreamAppe
 }
 
 impl Network {
-    async fn append_once(
-        &self,
-        request: AppendRequest,
-        bound: Duration,
-    ) -> Result<StreamAppendResult, RPCError<TypeConfig>> {
+    async fn append_once(&self, request: AppendRequest, bound: Duration) -> Result<AppendResult, RPCError<TypeConfig>> {
         let (body, sent) = (Body::Heartbeat(append_to_pb(request)), Instant::now());
         let answer = self.link.ask(self.target, body, bound).await.map_err(unreachable)?;
         let result = append_result(&self.links, self.target, answer)?;
@@ -135,7 +131,8 @@ impl Network {
         pre_vote: bool,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        if !pre_vote && !request.leadership_transfer {
+        let is_transfer = request.leadership_transfer_from.is_some();
+        if !pre_vote && !is_transfer {
             self.lease.until_expired().await;
         }
         metrics::counter!("cirrus_vote_requests_total").increment(1);
@@ -143,7 +140,7 @@ impl Network {
             vote: Some(vote_to_pb(&request.vote)),
             last_log_id: request.last_log_id.as_ref().map(log_id_to_pb),
             pre_vote,
-            leader_transfer: request.leadership_transfer,
+            leader_transfer: is_transfer,
         });
         match self.link.ask(self.target, body, option.hard_ttl()).await.map_err(unreachable)? {
             Body::Gone(_) => {
@@ -257,6 +254,11 @@ where
         }
         probed = true;
     }
+    if !probed {
+        // The follower has never heard of this stream, so it would not answer its end. But openraft waits for the end of every stream.
+        call.forget();
+        return;
+    }
     // If the link has broken, the stream has ended anyway.
     let _ = call.send(target, Body::AppendEnd(pb::Blank {})).await;
 }
@@ -292,7 +294,7 @@ struct AppendStream {
 
 async fn next_append_result(
     stream: Option<AppendStream>,
-) -> Option<(Result<StreamAppendResult, RPCError<TypeConfig>>, Option<AppendStream>)> {
+) -> Option<(Result<AppendResult, RPCError<TypeConfig>>, Option<AppendStream>)> {
     let mut stream = stream?;
     match stream.answers.recv().await {
         Some(Body::AppendEnd(_)) => None,

@@ -74,7 +74,10 @@ async fn install(shard: &Shard, Received { vote, meta, last_split, directory, ..
         // leader appends another one. The snapshot proves that its entries are committed, and once openraft knows that, it skips the files.
         metrics::counter!("cirrus_snapshots_skipped_total").increment(1);
         let commit = AppendRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
-        group.append_entries(commit).await.map_err(stopped)?;
+        if let Err(refusal) = group.append_entries(commit).await.map_err(stopped)? {
+            // The answer to the snapshot tells the sender if it no longer leads.
+            tracing::debug!(shard = shard.id(), %refusal, "the commit of a snapshot's entries was refused");
+        }
     } else if last_index + 1 < applied_next {
         // The snapshot is older than this replica's state, and not part of its log: a majority has lost acknowledged entries.
         let problem =
@@ -98,7 +101,7 @@ async fn apply_split(shard: &Shard, vote: Vote, split: LogId) -> Result<(), Stat
     if in_log == Some(split) && shard.applied_next() <= split.index {
         let commit = AppendRequest { vote, prev_log_id: in_log, entries: Vec::new(), leader_commit: in_log };
         // If the group refuses this leader, it refuses the snapshot as well.
-        if shard.group().append_entries(commit).await.map_err(stopped)?.is_success() {
+        if shard.group().append_entries(commit).await.map_err(stopped)?.is_ok() {
             shard.wait_applied(split.index, Instant::now() + SPLIT_BOUND).await.map_err(stopped)?;
         }
     }

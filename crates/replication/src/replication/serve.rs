@@ -22,7 +22,7 @@ use crate::raft::convert::{
 };
 use crate::raft::group::Group;
 use crate::raft::lease::Lease;
-use crate::raft::types::AppendRequest;
+use crate::raft::types::{AppendRequest, Vote};
 use crate::replication::groups::{Found, Groups};
 use crate::shard::Shard;
 use crate::transport::link::{Target, UNASKED_CALL_ID};
@@ -306,23 +306,31 @@ async fn run_appends(group: Group, lease: Arc<Lease>, requests: mpsc::Receiver<A
     asked.answer(Body::AppendEnd(pb::Blank {})).await;
 }
 
+/// Returns the vote of the leader that has handed over to this candidate, if this replica follows that leader.
+///
+/// Our message only says that there was a hand-over. But its target stands in the very next term, and a term has only one leader.
+async fn transferring_leader(group: &Group, candidate: Vote) -> Result<Option<Vote>, String> {
+    let own = group.with_raft_state(|state| *state.vote_ref()).await.map_err(text)?;
+    let follows_predecessor = own.is_committed() && own.leader_id().term + 1 == candidate.leader_id().term;
+    Ok(follows_predecessor.then_some(own))
+}
+
 async fn answer_one(shard: &Shard, body: Body) -> Result<Body, String> {
     let group = shard.group();
     match body {
         Body::Heartbeat(request) => {
             let request = append_from_pb(request).map_err(text)?;
             shard.check_history(&request)?;
-            let previous = request.prev_log_id;
-            let last = request.entries.last().map(|entry| entry.log_id).or(previous);
             shard.lease().renew();
             let response = group.append_entries(request).await.map_err(text)?;
-            Ok(Body::HeartbeatResponse(append_result_to_pb(response.into_stream_result(previous, last))))
+            Ok(Body::HeartbeatResponse(append_result_to_pb(response)))
         }
         Body::Vote(request) => {
             let (pre_vote, is_transfer) = (request.pre_vote, request.leader_transfer);
             let vote = required_vote(&request.vote, "VoteRequest").map_err(text)?;
             let last = checked_log_id(&request.last_log_id, vote.leader_id().term, "VoteRequest").map_err(text)?;
-            let request = VoteRequest { vote, last_log_id: last, leadership_transfer: request.leader_transfer };
+            let leadership_transfer_from = if is_transfer { transferring_leader(group, vote).await? } else { None };
+            let request = VoteRequest { vote, last_log_id: last, leadership_transfer_from };
             let response =
                 if pre_vote { group.pre_vote(request).await } else { group.vote(request).await }.map_err(text)?;
             let mut granted = response.vote_granted;

@@ -31,7 +31,6 @@ pub(crate) mod window;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::command::Kind;
@@ -103,8 +102,6 @@ pub struct Shard {
     apply_stops: Arc<ApplyStops>,
     leader: watch::Receiver<LeaderView>,
     lifecycle: Lifecycle,
-    /// Whether the replica starts no more elections, because its node is about to stop.
-    resigned: AtomicBool,
     divergence: Divergence,
     open: OpenIds,
     contention: Arc<ContentionMeter>,
@@ -231,7 +228,6 @@ impl Shard {
             apply_stops,
             leader,
             lifecycle,
-            resigned: AtomicBool::new(false),
             divergence: Divergence::default(),
             open,
             contention,
@@ -341,12 +337,11 @@ impl Shard {
 
     /// Keeps this replica from starting elections.
     pub(crate) fn resign(&self) {
-        self.resigned.store(true, Ordering::Relaxed);
-        self.group.runtime_config().elect(false);
+        self.sleep.resign();
     }
 
     pub(crate) fn has_resigned(&self) -> bool {
-        self.resigned.load(Ordering::Relaxed)
+        self.sleep.has_resigned()
     }
 
     /// Returns the number of commands that wait for the executor.

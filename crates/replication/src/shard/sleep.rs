@@ -10,8 +10,8 @@
 //! finds either the heartbeats of a leader that has woken, or that an election is due. A write to a sleeping group first waits for one
 //! round trip, since openraft only accepts writes from a leader that has recently heard from a quorum.
 //!
-//! A group that is awake does not always need its timer either, which costs as much as many writes: it fires five times per heartbeat on
-//! every replica. So a follower's timer pauses while messages arrive, and a leader's while its followers acknowledge new entries.
+//! This file owns openraft's switches for heartbeats and elections. So it also knows whether the replica has resigned, which keeps its
+//! elections off when it wakes.
 //!
 //! Sleep only decides when elections begin. Neither commits nor reads rely on a shared heartbeat.
 
@@ -40,11 +40,9 @@ pub(crate) struct Sleep {
 #[derive(Default)]
 struct State {
     mode: Mode,
-    /// Whether the timer is paused because the group's own messages keep its replicas in touch.
-    is_in_touch: bool,
-    /// How far the replica was applied at the last step.
-    applied_next: u64,
-    /// Whether the timer is stopped because shared heartbeats do that.
+    /// Whether the replica must never start an election again.
+    has_resigned: bool,
+    /// Whether the timers are stopped, because shared heartbeats keep the replicas in touch.
     is_asleep: bool,
     /// Whether the replica has slept since the last write.
     has_slept: bool,
@@ -104,18 +102,30 @@ impl Sleep {
         self.silence().is_some_and(|silence| silence < Duration::from_millis(self.timing.election_max_ms))
     }
 
-    /// Wakes a follower whose leader's process has ended.
+    /// Lets a follower vote again, since its leader's process has ended.
+    ///
+    /// Its timer stays off until the term changes or the sleep runs out. The elections of all sleeping followers are long overdue, so
+    /// they would begin at the same moment, and split the votes. `failover` gives them turns instead.
     pub(crate) fn forget_leader(&self) {
         self.state.lock().contact = None;
-        self.stay_awake();
+    }
+
+    /// Keeps the replica from starting elections, whether it sleeps or not.
+    pub(crate) fn resign(&self) {
+        let mut state = self.state.lock();
+        state.has_resigned = true;
+        self.switch_timers(&state);
+    }
+
+    pub(crate) fn has_resigned(&self) -> bool {
+        self.state.lock().has_resigned
     }
 
     /// Keeps the group's own heartbeats running, or starts them again.
     pub(crate) fn stay_awake(&self) {
         let mut state = self.state.lock();
         state.mode = Mode::Awake;
-        let is_in_touch = state.is_in_touch;
-        self.set_timer(&mut state, false, is_in_touch);
+        self.set_asleep(&mut state, false);
     }
 
     /// Prepares a leader for a write. If the quorum does not answer, openraft will refuse the write.
@@ -137,12 +147,19 @@ impl Sleep {
         self.state.lock().handed_over_in = Some(term);
     }
 
-    fn set_timer(&self, state: &mut State, is_asleep: bool, is_in_touch: bool) {
-        if (state.is_asleep || state.is_in_touch) != (is_asleep || is_in_touch) {
-            self.group.runtime_config().tick(!is_asleep && !is_in_touch);
-        }
-        (state.is_asleep, state.is_in_touch) = (is_asleep, is_in_touch);
+    fn set_asleep(&self, state: &mut State, is_asleep: bool) {
         state.has_slept |= is_asleep;
+        // Every write comes by here, and each use of a switch costs a round of openraft's core.
+        if state.is_asleep != is_asleep {
+            state.is_asleep = is_asleep;
+            self.switch_timers(state);
+        }
+    }
+
+    fn switch_timers(&self, state: &State) {
+        let switches = self.group.runtime_config();
+        switches.heartbeat(!state.is_asleep);
+        switches.elect(!state.is_asleep && !state.has_resigned);
     }
 
     /// Puts a follower to sleep, since it has confirmed a shared heartbeat.
@@ -151,7 +168,7 @@ impl Sleep {
         let timeout = Duration::from_millis(election_max_ms + rand::random_range(election_min_ms..election_max_ms));
         let (mut state, now) = (self.state.lock(), Instant::now());
         (state.mode, state.contact) = (Mode::Following { term, until: now + timeout }, Some(now));
-        self.set_timer(&mut state, true, false);
+        self.set_asleep(&mut state, true);
     }
 
     pub(crate) fn note_confirmed(&self, replica_id: u64, sent: Instant) {
@@ -187,22 +204,7 @@ impl Sleep {
             let confirmed = idle.confirmed(now);
             (is_asleep, state.contact) = (confirmed.is_some(), confirmed.or(state.contact));
         }
-        let applied_before = std::mem::replace(&mut state.applied_next, shard.applied_next());
-        let has_new_entries = applied_before != state.applied_next;
-        let is_in_touch = !is_asleep && self.is_in_touch(shard, has_new_entries, now);
-        self.set_timer(&mut state, is_asleep, is_in_touch);
-    }
-
-    /// Whether the replica needs neither a heartbeat nor an election before the next step.
-    fn is_in_touch(&self, shard: &Shard, has_new_entries: bool, now: Instant) -> bool {
-        let recently = Duration::from_millis(self.timing.election_min_ms / 2);
-        if !shard.believes_to_lead() {
-            return shard.lease().renewed().is_some_and(|heard| now < heard + recently);
-        }
-        let metrics = self.group.data_metrics();
-        let metrics = metrics.borrow_watched();
-        let mut followers = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != shard.replica_id());
-        has_new_entries && followers.all(|(_, sent)| sent.is_some_and(|sent| sent.elapsed() < recently))
+        self.set_asleep(&mut state, is_asleep);
     }
 }
 

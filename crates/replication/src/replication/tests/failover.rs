@@ -11,11 +11,15 @@ use tokio::time::Instant;
 
 use super::{BOUND, Cluster, Settings, put, soon, until};
 use crate::raft::convert::vote_to_pb;
+use crate::shard::Shard;
 use crate::transport::link::Target;
 
 /// Starts three nodes, led by the first, in which no timeout starts an election.
 async fn without_timeouts() -> Cluster {
-    let cluster = Cluster::start(3, Settings::default()).await;
+    let mut settings = Settings::default();
+    // A group that wakes from its sleep would switch its elections on again.
+    settings.timing.idle_heartbeats = u32::MAX;
+    let cluster = Cluster::start(3, settings).await;
     cluster.transfer_to(1).await;
     for node in &cluster.0 {
         node.shard().group().runtime_config().elect(false);
@@ -35,6 +39,25 @@ async fn a_leader_whose_process_has_ended_is_replaced_without_a_timeout() {
     leader.shard().stop().await;
     leader.gateway.close();
     until("a follower has won its pre-vote", || followers.iter().any(|node| node.shard().term() > term)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sleeping_follower_starts_no_election_and_waking_undoes_no_resignation() {
+    let cluster = Cluster::start(3, Settings::default()).await;
+    cluster.transfer_to(1).await;
+    cluster.0.iter().for_each(|node| node.replication.raise_feature_level(feature_level::LAYOUT));
+    let resigned = cluster.0[1].shard();
+    let other = cluster.0[2].shard();
+    let may_elect = |shard: &Shard| shard.group().runtime_config().is_elect_enabled();
+
+    resigned.resign();
+    until("both followers sleep without elections", || resigned.is_asleep() && other.is_asleep() && !may_elect(&other))
+        .await;
+
+    // Without the leader's shared heartbeats, both followers wake.
+    cluster.0[0].shard().stop().await;
+    until("both followers have woken", || !resigned.is_asleep() && may_elect(&other)).await;
+    assert!(!may_elect(&resigned));
 }
 
 #[tokio::test(flavor = "multi_thread")]

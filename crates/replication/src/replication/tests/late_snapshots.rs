@@ -40,10 +40,10 @@ async fn a_follower_applies_the_entries_after_a_snapshot_that_arrives_late() {
     };
 
     let append = AppendRequest { vote, prev_log_id: None, entries, leader_commit: None };
-    assert!(replica.group().append_entries(append).await.unwrap().is_success());
+    assert!(replica.group().append_entries(append).await.unwrap().is_ok());
     assert_eq!(send_snapshot().await, Ok(vote));
     let heartbeat = AppendRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
-    assert!(replica.group().append_entries(heartbeat).await.unwrap().is_success());
+    assert!(replica.group().append_entries(heartbeat).await.unwrap().is_ok());
     until("the last entry is applied", || value(&replica, "key").unwrap() == "after the snapshot").await;
 
     assert_eq!(send_snapshot().await, Ok(vote), "a late snapshot is no sign of lost data");

@@ -71,7 +71,7 @@ async fn a_snapshot_does_not_skip_a_split_that_the_follower_has_acknowledged() {
         LogStore::new(source.log().clone(), source.state().clone(), leader.replication.context.completions.clone());
     let (vote, entries) = (log.read_vote().await.unwrap().unwrap(), log.try_get_log_entries(..=index).await.unwrap());
     let append = AppendRequest { vote, prev_log_id: None, entries, leader_commit: None };
-    assert!(follower.shard().group().append_entries(append).await.unwrap().is_success());
+    assert!(follower.shard().group().append_entries(append).await.unwrap().is_ok());
     let target = Target { shard_id: 1, replica_id: follower.shard().replica_id() };
     transfer::send(source.links(), &follower.member(), target, vote, meta, last_split, files).await.unwrap();
 
