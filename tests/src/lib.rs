@@ -46,6 +46,8 @@ pub mod shards;
 pub mod tier;
 pub mod wait;
 
+// Provides the C library behind `rusqlite`.
+use cirrus_sqlite as _;
 pub use databases::{random_database, sql, sql_logic};
 pub use load::{bank, checker, history, post, steady_load, workload, writers};
 pub use programs::{command_line, pages, python};

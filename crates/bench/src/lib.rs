@@ -46,6 +46,8 @@ use std::io::Write as _;
 use anyhow::Context as _;
 use arguments::BenchCommand;
 pub use arguments::{BenchArgs, KvArgs, Mode, Peer, SqlArgs, TableArgs};
+// Provides the C library behind `rusqlite`.
+use cirrus_sqlite as _;
 use driver::cirrus::CirrusDriver;
 use driver::etcd::EtcdDriver;
 use driver::memcached::MemcachedDriver;

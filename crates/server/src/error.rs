@@ -30,7 +30,7 @@ pub enum ServeError {
     /// The node lacks a certificate, or cannot use it.
     #[error("{0}")]
     Security(String),
-    /// The node's storage could not be opened, or belongs to another node.
+    /// The node's storage could not be opened or belongs to another node, or SQLite cannot be used.
     #[error(transparent)]
     Start(#[from] Failure),
     /// The descriptors for reflection are broken.

@@ -42,6 +42,8 @@ pub async fn run(
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
     validation::validate(&config)?;
+    // A shard would only find out with its first statement that SQLite lacks our patches.
+    cirrus_sql::initialize()?;
     let traces = Traces::start(&config)?;
     let reopening = logging::initialise(&config.log, traces.as_ref())?;
     let recorder = metrics::recorder().map_err(ServeError::Metrics)?;

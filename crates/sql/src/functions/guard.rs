@@ -1,4 +1,5 @@
-//! Sees each call with long arguments before SQLite runs it (`.cargo/config.toml`), and stops, refuses or answers it.
+//! Sees each call with long arguments before SQLite runs it, and stops, refuses or answers it.
+//! `crates/sqlite/patches/0003-guard-calls-with-long-arguments.patch` has the other side.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind};

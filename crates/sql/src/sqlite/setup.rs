@@ -1,6 +1,5 @@
 //! Sets up SQLite itself, once per process.
 
-use std::ffi::{c_char, c_int};
 use std::sync::OnceLock;
 
 use cirrus_proto::Failure;
@@ -10,44 +9,32 @@ use crate::limits::memory;
 use crate::sqlite::vfs;
 
 /// Sets up SQLite. Must be called before anything else in the process uses SQLite; further calls do nothing. Fails with `INTERNAL` if
-/// SQLite was already used, or was compiled without the options in `.cargo/config.toml`.
+/// SQLite was already used, or lacks the patches in `crates/sqlite/patches`.
 pub fn initialize() -> Result<(), Failure> {
     static OUTCOME: OnceLock<Result<(), Failure>> = OnceLock::new();
     let set_up = || {
         memory::install().map_err(|code| failed("bounding SQLite's memory", code))?;
         vfs::register().map_err(|code| failed("registering the file system of databases", code))?;
-        switch_off_profiler().map_err(|code| failed("switching off SQLite's profiler", code))?;
-        check_options()
+        check_patches()
     };
     OUTCOME.get_or_init(set_up).clone()
 }
 
-/// `.cargo/config.toml` compiles the profiler in, only for the place at which it runs. It would slow down every connection.
-#[allow(unsafe_code)]
-fn switch_off_profiler() -> Result<(), c_int> {
-    unsafe extern "C" fn on_open(
-        db: *mut ffi::sqlite3,
-        _: *mut *mut c_char,
-        _: *const ffi::sqlite3_api_routines,
-    ) -> c_int {
-        // SAFETY: SQLite passes the connection that it is opening. The option takes a value, and an optional pointer to the new value.
-        unsafe {
-            ffi::sqlite3_db_config(db, ffi::SQLITE_DBCONFIG_STMT_SCANSTATUS, 0 as c_int, std::ptr::null_mut::<c_int>())
-        }
-    }
-    // SAFETY: the function is static, and opens no connection.
-    let code = unsafe { ffi::sqlite3_auto_extension(Some(on_open)) };
-    if code == ffi::SQLITE_OK { Ok(()) } else { Err(code) }
-}
-
-/// Cargo ignores `.cargo/config.toml` if it is started outside the repository. Such a node would answer differently from the others.
-fn check_options() -> Result<(), Failure> {
-    let ask = "SELECT sqlite_compileoption_used('ENABLE_STMT_SCANSTATUS')";
-    match Connection::open_in_memory().and_then(|connection| connection.query_row(ask, [], |row| row.get(0))) {
+/// A build can be made to link another SQLite, such as the system's. On that, a statement could not be stopped when its time is up.
+fn check_patches() -> Result<(), Failure> {
+    match has_compile_option(cirrus_sqlite::PATCHES_OPTION) {
         Ok(true) => Ok(()),
-        Ok(false) => Err(Failure::internal("SQLite was compiled without LIBSQLITE3_FLAGS: build with scripts/build")),
+        Ok(false) => Err(Failure::internal(format!(
+            "this program's SQLite {} lacks the patches in crates/sqlite/patches: build it with scripts/build",
+            rusqlite::version()
+        ))),
         Err(error) => Err(Failure::internal(format!("asking for SQLite's options failed: {error}"))),
     }
+}
+
+fn has_compile_option(option: &str) -> rusqlite::Result<bool> {
+    let connection = Connection::open_in_memory()?;
+    connection.query_row("SELECT sqlite_compileoption_used(?)", [option], |row| row.get(0))
 }
 
 fn failed(what: &str, code: i32) -> Failure {

@@ -1,0 +1,89 @@
+//! Applies `patches/` to the source of SQLite that `libsqlite3-sys` ships, and compiles the result.
+
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::{env, fs, io};
+
+const PATCHES: &str = "patches";
+
+/// SQLite's compile-time options. They decide which statements a node accepts, so docs/sql.md must follow a change.
+const OPTIONS: &[&str] = &[
+    // What `libsqlite3-sys` sets, and `rusqlite` may therefore rely on.
+    "SQLITE_CORE",
+    "SQLITE_DEFAULT_FOREIGN_KEYS=1",
+    "SQLITE_ENABLE_API_ARMOR",
+    "SQLITE_ENABLE_COLUMN_METADATA",
+    "SQLITE_ENABLE_DBSTAT_VTAB",
+    "SQLITE_ENABLE_FTS3",
+    "SQLITE_ENABLE_FTS3_PARENTHESIS",
+    "SQLITE_ENABLE_FTS5",
+    "SQLITE_ENABLE_JSON1",
+    "SQLITE_ENABLE_LOAD_EXTENSION=1",
+    "SQLITE_ENABLE_RTREE",
+    "SQLITE_ENABLE_STAT4",
+    "SQLITE_SOUNDEX",
+    "SQLITE_THREADSAFE=1",
+    "SQLITE_USE_URI",
+    "HAVE_ISNAN",
+    "HAVE_LOCALTIME_R",
+    "HAVE_USLEEP=1",
+    // What SQLite's own shell has in addition, and users therefore expect.
+    "SQLITE_ENABLE_FTS4",
+    "SQLITE_ENABLE_MATH_FUNCTIONS",
+    "SQLITE_ENABLE_OFFSET_SQL_FUNC",
+];
+
+fn main() -> Result<(), Box<dyn Error>> {
+    println!("cargo::rerun-if-changed={PATCHES}");
+
+    let original = Path::new(&env::var("DEP_SQLITE3_INCLUDE")?).join("sqlite3.c");
+    let mut source = fs::read_to_string(&original)?;
+    for patch in patch_files()? {
+        source = apply(&patch, &source)
+            .map_err(|error| format!("{} does not apply to {}: {error}", patch.display(), original.display()))?;
+    }
+
+    let patched = Path::new(&env::var("OUT_DIR")?).join("sqlite3.c");
+    fs::write(&patched, source)?;
+
+    // Clippy runs a copy of this script for itself, and links nothing.
+    if !cfg!(clippy) {
+        compile(&patched)?;
+    }
+    Ok(())
+}
+
+/// Returns the patches in the order in which they apply.
+fn patch_files() -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(PATCHES)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "patch") {
+            files.push(path);
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+/// Returns the patched source. A hunk may have moved, but every line of its context must still match.
+fn apply(patch_file: &Path, source: &str) -> Result<String, Box<dyn Error>> {
+    let text = fs::read_to_string(patch_file)?;
+    let patch = diffy::Patch::from_str(&text)?;
+
+    // The parser takes whatever it does not understand for a comment, and would leave the hunks behind it out.
+    let written_hunks = text.lines().filter(|line| line.starts_with("@@")).count();
+    let parsed_hunks = patch.hunks().len();
+    if parsed_hunks == 0 || parsed_hunks != written_hunks {
+        return Err(format!("{parsed_hunks} of its {written_hunks} hunks can be read").into());
+    }
+    Ok(diffy::apply(source, &patch)?)
+}
+
+fn compile(source: &Path) -> Result<(), cc::Error> {
+    let mut build = cc::Build::new();
+    for option in OPTIONS {
+        build.flag(format!("-D{option}"));
+    }
+    build.file(source).warnings(false).try_compile("cirrus_sqlite3")
+}
