@@ -18,6 +18,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, ShardMap};
 use cirrus_replication::{Evaluator, Replication, Shard};
+use futures::future::BoxFuture;
 use futures::stream::{self, Stream, StreamExt as _};
 use tokio::time::Instant;
 
@@ -197,14 +198,14 @@ impl Evaluators {
     ///
     /// # Errors
     /// NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED, PERMISSION_DENIED.
-    pub async fn read_for_redis(
-        &self,
-        shard: &Shard,
-        request: (&Command, &RedisExecuteRequest),
+    pub fn read_for_redis<'a>(
+        &'a self,
+        shard: &'a Shard,
+        request: (&'a Command, &'a RedisExecuteRequest),
         limits: Limits,
         deadline: Instant,
-    ) -> Result<Option<RedisExecuteResponse>, Failure> {
-        crate::reads::redis::read(&self.context, shard, request, &limits, deadline).await
+    ) -> BoxFuture<'a, Result<Option<RedisExecuteResponse>, Failure>> {
+        Box::pin(async move { crate::reads::redis::read(&self.context, shard, request, &limits, deadline).await })
     }
 
     /// Runs a query on this node's current replica, and passes the results to `visit` until it returns `Break`. Blocks the calling thread.

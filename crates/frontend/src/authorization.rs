@@ -10,6 +10,7 @@ use cirrus_proto::internal::v1::{Caller, CallerKind};
 use cirrus_proto::v1::AuditEvent;
 use cirrus_proto::{Failure, Reason};
 use cirrus_security::{Records, Security, SecurityState};
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 /// How long a request waits for the catalog's leader.
@@ -58,37 +59,44 @@ impl Authorizer {
     }
 
     /// Checks what a method needs, whatever its request says.
-    pub(crate) async fn check_method(&self, caller: &Caller, method: &str, need: Need) -> Result<(), Failure> {
-        let (rights, resource) = (self.rights(), Resource::Request(method));
-        let quietly = |action| rights.check_quietly(&rights.policy(), caller, |check| check(action, resource));
-        let looked = |action: Action| self.note(AuditLevel::Reads, caller, action.name(), resource);
-        match need {
-            Need::Nothing | Need::Data => Ok(()),
-            Need::Identity | Need::Credentials => match rights.check_caller(&rights.policy(), caller, method) {
-                Err(Failure { reason: Reason::NotReady, .. })
-                    if matches!(need, Need::Identity) && !caller.is_anonymous() =>
+    pub(crate) fn check_method<'a>(
+        &'a self,
+        caller: &'a Caller,
+        method: &'a str,
+        need: Need,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let (rights, resource) = (self.rights(), Resource::Request(method));
+            let quietly = |action| rights.check_quietly(&rights.policy(), caller, |check| check(action, resource));
+            let looked = |action: Action| self.note(AuditLevel::Reads, caller, action.name(), resource);
+            match need {
+                Need::Nothing | Need::Data => Ok(()),
+                Need::Identity | Need::Credentials => match rights.check_caller(&rights.policy(), caller, method) {
+                    Err(Failure { reason: Reason::NotReady, .. })
+                        if matches!(need, Need::Identity) && !caller.is_anonymous() =>
+                    {
+                        Ok(())
+                    }
+                    checked => checked.map(|()| looked(Action::Read)),
+                },
+                Need::RightOrFirstAdministrator(_)
+                    if (self.cluster.info().is_none() || self.state.awaits_finalization())
+                        && is_first_administrator(caller) =>
                 {
                     Ok(())
                 }
-                checked => checked.map(|()| looked(Action::Read)),
-            },
-            Need::RightOrFirstAdministrator(_)
-                if (self.cluster.info().is_none() || self.state.awaits_finalization())
-                    && is_first_administrator(caller) =>
-            {
-                Ok(())
+                Need::Right(action) | Need::RightOrFirstAdministrator(action) => {
+                    self.check_with_latest(caller, action, resource).await
+                }
+                Need::RightToLook(action) => {
+                    quietly(action)?;
+                    self.learn_rights(caller).await?;
+                    quietly(action).map(|()| looked(action))
+                }
+                Need::LocalRight(action) => rights.check(caller, |check| check(action, resource)),
+                Need::LocalRightToLook(action) => quietly(action).map(|()| looked(action)),
             }
-            Need::Right(action) | Need::RightOrFirstAdministrator(action) => {
-                self.check_with_latest(caller, action, resource).await
-            }
-            Need::RightToLook(action) => {
-                quietly(action)?;
-                self.learn_rights(caller).await?;
-                quietly(action).map(|()| looked(action))
-            }
-            Need::LocalRight(action) => rights.check(caller, |check| check(action, resource)),
-            Need::LocalRightToLook(action) => quietly(action).map(|()| looked(action)),
-        }
+        })
     }
 
     /// Whether the caller has a right that a method does not need, but that adds to its answer. A caller without it is not audited.

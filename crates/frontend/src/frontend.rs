@@ -169,8 +169,7 @@ impl Frontend {
         let outcome = async {
             let _permit = self.capacity.requests.admit(context.share)?;
             if !matches!(method.need, Need::Data) {
-                // Boxed, since the future of every request would otherwise be as large as this one.
-                Box::pin(self.authorizer.check_method(&context.caller, context.method, method.need)).await?;
+                self.authorizer.check_method(&context.caller, context.method, method.need).await?;
             }
             let routed = operation.run(self, &context).await?;
             match context.origin.as_ref().and_then(|origin| origin.answers.dropped(|| O::answer_bytes(&routed.value))) {

@@ -13,6 +13,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{GetRequest, ReadConsistency};
 use cirrus_proto::{Failure, Reason};
+use futures::future::BoxFuture;
 use prost::Message as _;
 use tokio::time::Instant;
 use tracing::field::Empty;
@@ -86,8 +87,11 @@ impl Shards {
         let command = Command::of(&context.caller, kind);
         let shard_id = self.check_command(&context.caller, &command)?;
         let span = request_span(context.method, shard_id, &command);
-        let routed =
-            self.router.command(shard_id, command, context.deadline, !context.is_forwarded).instrument(span).await?;
+        let routed = self
+            .router
+            .command_inline(shard_id, command, context.deadline, !context.is_forwarded)
+            .instrument(span)
+            .await?;
         Ok(Routed { value: reply_kind(routed.value.reply)?, leader_address: routed.leader_address })
     }
 
@@ -112,34 +116,35 @@ impl Shards {
         shard_id: u32,
         query: &Query,
     ) -> Result<Routed<QueryResult>, Failure> {
-        let routed = self.router.query(shard_id, query, context.deadline, !context.is_forwarded).await?;
+        let routed = self.router.query_inline(shard_id, query, context.deadline, !context.is_forwarded).await?;
         match &context.origin {
             Some(origin) if origin.lacks_room_for(|| routed.value.encoded_len()) => {
                 drop(routed);
-                // Boxed, since the future of every request would otherwise be as large as this one.
-                Box::pin(self.read_with_room(context, origin, shard_id, query)).await
+                self.read_with_room(context, origin, shard_id, query).await
             }
             _ => Ok(routed),
         }
     }
 
-    async fn read_with_room(
-        &self,
-        context: &RequestContext,
-        origin: &Origin,
+    fn read_with_room<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        origin: &'a Origin,
         shard_id: u32,
-        query: &Query,
-    ) -> Result<Routed<QueryResult>, Failure> {
-        let aside = context.holds_permit.then(|| self.requests.step_aside());
-        let (_room, deadline) = if context.has_stated_deadline {
-            (origin.room_by(context.deadline).await?, context.deadline)
-        } else {
-            // The client has set no deadline, so the read may wait for room for as long as earlier answers are being sent. The default
-            // deadline begins only after that.
-            (origin.room().await, Instant::now() + self.deadlines.default)
-        };
-        drop(aside);
-        self.router.query(shard_id, query, deadline, !context.is_forwarded).await
+        query: &'a Query,
+    ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
+        Box::pin(async move {
+            let aside = context.holds_permit.then(|| self.requests.step_aside());
+            let (_room, deadline) = if context.has_stated_deadline {
+                (origin.room_by(context.deadline).await?, context.deadline)
+            } else {
+                // The client has set no deadline, so the read may wait for room for as long as earlier answers are being sent. The default
+                // deadline begins only after that.
+                (origin.room().await, Instant::now() + self.deadlines.default)
+            };
+            drop(aside);
+            self.router.query(shard_id, query, deadline, !context.is_forwarded).await
+        })
     }
 }
 

@@ -35,6 +35,11 @@ pub async fn simulated_delay() {
 
 /// Runs `work` on a thread for blocking work. It runs to its end, even if the result is dropped.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    spawn_boxed(Box::new(work))
+}
+
+/// Tokio's code for a task is compiled again for each type of `work`. With a box, all work with the same result has one type.
+fn spawn_boxed<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -> JoinHandle<T> {
     if let Some(delay) = DELAY.get() {
         let delay = delay();
         return tokio::spawn(async move {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_replication::{LeaderView, Node, Recipient, Shard};
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::{Route, Router};
@@ -55,7 +56,7 @@ impl Router {
             if let Some(leader) = self.remote_leader(shard_id) {
                 return Ok(Route::Leader(leader));
             }
-            Box::pin(self.pause_before_retry(shard_id, self.elsewhere(shard_id), deadline, may_forward)).await?;
+            self.pause_before_retry(shard_id, self.elsewhere(shard_id), deadline, may_forward).await?;
         }
     }
 
@@ -79,29 +80,31 @@ impl Router {
     }
 
     /// Pauses before a retry if the failed attempt had no effect and the shard may soon have a leader. Otherwise returns the failure.
-    pub(crate) async fn pause_before_retry(
+    pub(crate) fn pause_before_retry(
         &self,
         shard_id: u32,
         failure: Failure,
         deadline: Instant,
         may_forward: bool,
-    ) -> Result<(), Failure> {
-        self.learn_split(&failure);
-        // Both reasons mean that the request had no effect, so a retry is safe.
-        let leaderless = matches!(failure.reason, Reason::NotLeader | Reason::NoLeader);
-        if leaderless {
-            let leader = Recipient::leader_in(&failure).filter(|leader| leader.node_id != self.cluster.node_id());
-            self.hints.learn(shard_id, self.leader_of(shard_id).term, leader);
-        }
-        if !leaderless || !may_forward || Instant::now() + LEADER_POLL >= deadline {
-            return Err(failure);
-        }
-        self.check_wait_for_leader(shard_id, failure)?;
-        tokio::select! {
-            () = tokio::time::sleep(LEADER_POLL) => {}
-            Some(()) = self.leader_changed(shard_id) => {}
-        }
-        Ok(())
+    ) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            self.learn_split(&failure);
+            // Both reasons mean that the request had no effect, so a retry is safe.
+            let leaderless = matches!(failure.reason, Reason::NotLeader | Reason::NoLeader);
+            if leaderless {
+                let leader = Recipient::leader_in(&failure).filter(|leader| leader.node_id != self.cluster.node_id());
+                self.hints.learn(shard_id, self.leader_of(shard_id).term, leader);
+            }
+            if !leaderless || !may_forward || Instant::now() + LEADER_POLL >= deadline {
+                return Err(failure);
+            }
+            self.check_wait_for_leader(shard_id, failure)?;
+            tokio::select! {
+                () = tokio::time::sleep(LEADER_POLL) => {}
+                Some(()) = self.leader_changed(shard_id) => {}
+            }
+            Ok(())
+        })
     }
 
     /// Waits until this node's replica learns something about its leader. Returns `None` if no replica runs.

@@ -6,6 +6,9 @@
 //! | `leaders` | finds a shard's leader, and waits for one during an election |
 //! | `shard_map`, `command_shard` | find the shard of a key or a command, and follow splits |
 //! | `catalog` | asks and changes the catalog, and makes all shards require a change |
+//!
+//! All rare or slow branches return boxed futures. Every request's future is as large as its largest branch, and an `async fn` is compiled
+//! again in each crate that awaits it (docs/decisions/0054).
 
 mod catalog;
 pub(crate) mod command_shard;
@@ -26,6 +29,7 @@ use cirrus_proto::v1::ReadConsistency;
 use cirrus_proto::{CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Reason, ShardMap, feature_level};
 use cirrus_replication::{Executed, Node, Recipient, Replication, Shard, Submitted};
 use cirrus_sql::Staging;
+use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
@@ -144,7 +148,18 @@ impl Router {
     /// # Errors
     /// The command's own errors; NOT_LEADER, NO_LEADER, MAILBOX_FULL, PROCEDURE_SUSPENDED, LIBRARY_BUSY, LIBRARY_BUDGET_EXCEEDED,
     /// DEADLINE_EXCEEDED if nothing happened; OUTCOME_UNKNOWN if the command may have had an effect.
-    pub async fn command(
+    pub fn command(
+        &self,
+        shard_id: u32,
+        command: Command,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> BoxFuture<'_, Result<Routed<Executed>, Failure>> {
+        Box::pin(self.command_inline(shard_id, command, deadline, may_forward))
+    }
+
+    /// Like [`Self::command`], with the same errors, but saves an allocation. Use it only on the path of clients' requests.
+    pub async fn command_inline(
         &self,
         mut shard_id: u32,
         command: Command,
@@ -155,8 +170,7 @@ impl Router {
         loop {
             let attempt = match self.route(shard_id, deadline, may_forward, Shard::leads).await? {
                 Route::Here(shard) => self.admit_and_execute(&shard, command.clone(), deadline).await,
-                // Boxed, like all rare or slow branches, since every request's future is as large as its largest branch.
-                Route::Leader(leader) => Box::pin(self.forward_command(leader, shard_id, &command, deadline)).await,
+                Route::Leader(leader) => self.forward_command(leader, shard_id, &command, deadline).await,
             };
             match attempt {
                 Ok(executed) => return Ok(executed),
@@ -164,7 +178,7 @@ impl Router {
                     let first = slots_of_command(&command).next();
                     shard_id = Box::pin(self.follow_split(shard_id, first, failure, deadline)).await?;
                 }
-                Err(failure) => Box::pin(self.pause_before_retry(shard_id, failure, deadline, may_forward)).await?,
+                Err(failure) => self.pause_before_retry(shard_id, failure, deadline, may_forward).await?,
             }
         }
     }
@@ -181,7 +195,7 @@ impl Router {
         self.evaluators.entry_applied(&command, deadline).await?;
         let (shares, policy) = (self.evaluators.shares(), self.evaluators.rights().policy());
         let _running = match &command.kind {
-            Some(command::Kind::SqlRun(_)) => return Box::pin(self.run_on_copy(shard, &command, deadline)).await,
+            Some(command::Kind::SqlRun(_)) => return self.run_on_copy(shard, &command, deadline).await,
             // An import that has begun must end before its deadline. Its sender pays afterwards.
             Some(command::Kind::SqlImport(part)) if part.first_page > 1 => None,
             // It has had its turn as a query. The debt from that run must not keep it from ever finishing.
@@ -191,8 +205,7 @@ impl Router {
         if let Some(command::Kind::Redis(request)) = &command.kind
             && request.request_id.is_none()
             && let Some(response) =
-                Box::pin(self.evaluators.read_for_redis(shard, (&command, request), self.cluster.limits(), deadline))
-                    .await?
+                self.evaluators.read_for_redis(shard, (&command, request), self.cluster.limits(), deadline).await?
         {
             return Ok(Routed::anywhere(Executed {
                 reply: Reply { kind: Some(reply::Kind::Redis(response)) },
@@ -201,42 +214,46 @@ impl Router {
         }
         match shard.execute(command.clone(), deadline).await {
             Err(failure) if Staging::needed_after(&failure) == Staging::Request => {
-                Box::pin(self.run_on_copy(shard, &command, deadline)).await
+                self.run_on_copy(shard, &command, deadline).await
             }
             outcome => outcome.map(Routed::anywhere),
         }
     }
 
     /// On the leader: runs SQL on a private copy of its database.
-    async fn run_on_copy(
-        &self,
-        shard: &Arc<Shard>,
-        command: &Command,
+    fn run_on_copy<'a>(
+        &'a self,
+        shard: &'a Arc<Shard>,
+        command: &'a Command,
         deadline: Instant,
-    ) -> Result<Routed<Executed>, Failure> {
-        let kind = match &command.kind {
-            Some(command::Kind::SqlRun(request)) => reply::Kind::SqlRun(Box::new(
-                self.evaluators.sql_connections().run(shard, command, request, deadline).await?,
-            )),
-            _ => self.evaluators.large_changes().execute(shard, command, deadline).await?,
-        };
-        Ok(Routed::anywhere(Executed { reply: Reply { kind: Some(kind) }, applied_index: 0 }))
+    ) -> BoxFuture<'a, Result<Routed<Executed>, Failure>> {
+        Box::pin(async move {
+            let kind = match &command.kind {
+                Some(command::Kind::SqlRun(request)) => reply::Kind::SqlRun(Box::new(
+                    self.evaluators.sql_connections().run(shard, command, request, deadline).await?,
+                )),
+                _ => self.evaluators.large_changes().execute(shard, command, deadline).await?,
+            };
+            Ok(Routed::anywhere(Executed { reply: Reply { kind: Some(kind) }, applied_index: 0 }))
+        })
     }
 
-    async fn forward_command(
-        &self,
+    fn forward_command<'a>(
+        &'a self,
         leader: Recipient,
         shard_id: u32,
-        command: &Command,
+        command: &'a Command,
         deadline: Instant,
-    ) -> Result<Routed<Executed>, Failure> {
-        let kind = Some(execute_request::Kind::Command(command.clone()));
-        let response = self.forward(&leader, ExecuteRequest { shard_id, kind }, deadline).await?;
-        let Some(execute_response::Kind::Reply(reply)) = response.kind else {
-            return Err(Failure::internal(format!("{leader} answered without a reply")));
-        };
-        let executed = Executed { reply, applied_index: response.applied_index };
-        Ok(Routed { value: executed, leader_address: Some(leader.address.to_string()) })
+    ) -> BoxFuture<'a, Result<Routed<Executed>, Failure>> {
+        Box::pin(async move {
+            let kind = Some(execute_request::Kind::Command(command.clone()));
+            let response = self.forward(&leader, ExecuteRequest { shard_id, kind }, deadline).await?;
+            let Some(execute_response::Kind::Reply(reply)) = response.kind else {
+                return Err(Failure::internal(format!("{leader} answered without a reply")));
+            };
+            let executed = Executed { reply, applied_index: response.applied_index };
+            Ok(Routed { value: executed, leader_address: Some(leader.address.to_string()) })
+        })
     }
 
     /// Runs a query on a replica that may serve reads with the requested consistency: on this node or, if `may_forward` is set, on another
@@ -244,7 +261,18 @@ impl Router {
     ///
     /// # Errors
     /// The query's own errors; NOT_LEADER, NO_LEADER, MAILBOX_FULL, DEADLINE_EXCEEDED.
-    pub async fn query(
+    pub fn query<'a>(
+        &'a self,
+        shard_id: u32,
+        query: &'a Query,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
+        Box::pin(self.query_inline(shard_id, query, deadline, may_forward))
+    }
+
+    /// Like [`Self::query`], with the same errors, but saves an allocation. Use it only on the path of clients' requests.
+    pub async fn query_inline(
         &self,
         mut shard_id: u32,
         query: &Query,
@@ -260,73 +288,77 @@ impl Router {
                     let answer = self.evaluators.answer(&shard, query, deadline).await;
                     answer.map(|value| Routed { value, leader_address: None })
                 }
-                Route::Leader(leader) => Box::pin(self.forward_query(leader, shard_id, query, deadline)).await,
+                Route::Leader(leader) => self.forward_query(leader, shard_id, query, deadline).await,
             };
             match attempt {
                 Ok(result) => return Ok(result),
                 Err(failure) if failure.reason == Reason::CrossShard => {
-                    return Box::pin(self.read_in_transaction(shard_id, query, failure, deadline, may_forward)).await;
+                    return self.read_in_transaction(shard_id, query, failure, deadline, may_forward).await;
                 }
                 Err(failure) if failure.shard_count_after_split().is_some() && may_forward => {
                     shard_id = Box::pin(self.follow_split(shard_id, slots_of_query(query), failure, deadline)).await?;
                 }
-                Err(failure) => Box::pin(self.pause_before_retry(shard_id, failure, deadline, may_forward)).await?,
+                Err(failure) => self.pause_before_retry(shard_id, failure, deadline, may_forward).await?,
             }
         }
     }
 
     /// Runs a read-only call that has met a lock or needs other shards on its home shard's leader. Otherwise returns the failure.
-    async fn read_in_transaction(
-        &self,
+    fn read_in_transaction<'a>(
+        &'a self,
         shard_id: u32,
-        query: &Query,
+        query: &'a Query,
         failure: Failure,
         deadline: Instant,
         may_forward: bool,
-    ) -> Result<Routed<QueryResult>, Failure> {
-        let level = self.replication.feature_level();
-        let Some(query::Kind::Call(request)) = query.kind.as_ref().filter(|_| level >= feature_level::TRANSACTIONS)
-        else {
-            return Err(if level < feature_level::LAYOUT { Failure::unknown_feature_level() } else { failure });
-        };
-        let kind = Some(command::Kind::ReadCall(ReadCall {
-            request: Some(request.clone()),
-            reports_reads: query.reports_reads,
-        }));
-        let command = Command { kind, caller: query.caller.clone() };
-        let Routed { value, leader_address } = match self.command(shard_id, command, deadline, may_forward).await {
-            // A read changes nothing, so it can simply be retried.
-            Err(failure) if failure.reason == Reason::OutcomeUnknown => {
-                Err(Failure { reason: Reason::NoLeader, ..failure })
-            }
-            other => other,
-        }?;
-        let kind = match value.reply.kind {
-            Some(reply::Kind::Call(response)) => query_result::Kind::Call(response),
-            Some(reply::Kind::CallWithReads(answer)) => query_result::Kind::CallWithReads(answer),
-            other => return Err(unexpected(other)),
-        };
-        Ok(Routed { value: QueryResult { kind: Some(kind) }, leader_address })
+    ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
+        Box::pin(async move {
+            let level = self.replication.feature_level();
+            let Some(query::Kind::Call(request)) = query.kind.as_ref().filter(|_| level >= feature_level::TRANSACTIONS)
+            else {
+                return Err(if level < feature_level::LAYOUT { Failure::unknown_feature_level() } else { failure });
+            };
+            let kind = Some(command::Kind::ReadCall(ReadCall {
+                request: Some(request.clone()),
+                reports_reads: query.reports_reads,
+            }));
+            let command = Command { kind, caller: query.caller.clone() };
+            let Routed { value, leader_address } = match self.command(shard_id, command, deadline, may_forward).await {
+                // A read changes nothing, so it can simply be retried.
+                Err(failure) if failure.reason == Reason::OutcomeUnknown => {
+                    Err(Failure { reason: Reason::NoLeader, ..failure })
+                }
+                other => other,
+            }?;
+            let kind = match value.reply.kind {
+                Some(reply::Kind::Call(response)) => query_result::Kind::Call(response),
+                Some(reply::Kind::CallWithReads(answer)) => query_result::Kind::CallWithReads(answer),
+                other => return Err(unexpected(other)),
+            };
+            Ok(Routed { value: QueryResult { kind: Some(kind) }, leader_address })
+        })
     }
 
-    async fn forward_query(
-        &self,
+    fn forward_query<'a>(
+        &'a self,
         leader: Recipient,
         shard_id: u32,
-        query: &Query,
+        query: &'a Query,
         deadline: Instant,
-    ) -> Result<Routed<QueryResult>, Failure> {
-        let kind = Some(execute_request::Kind::Query(query.clone()));
-        let answer = self.forward(&leader, ExecuteRequest { shard_id, kind }, deadline).await;
-        let response = answer.map_err(|failure| match failure.reason {
-            // A read changes nothing, so after a broken connection it can simply be retried.
-            Reason::OutcomeUnknown => Failure { reason: Reason::NoLeader, ..failure },
-            _ => failure,
-        })?;
-        let Some(execute_response::Kind::Result(value)) = response.kind else {
-            return Err(Failure::internal(format!("{leader} answered without a result")));
-        };
-        Ok(Routed { value, leader_address: Some(leader.address.to_string()) })
+    ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
+        Box::pin(async move {
+            let kind = Some(execute_request::Kind::Query(query.clone()));
+            let answer = self.forward(&leader, ExecuteRequest { shard_id, kind }, deadline).await;
+            let response = answer.map_err(|failure| match failure.reason {
+                // A read changes nothing, so after a broken connection it can simply be retried.
+                Reason::OutcomeUnknown => Failure { reason: Reason::NoLeader, ..failure },
+                _ => failure,
+            })?;
+            let Some(execute_response::Kind::Result(value)) = response.kind else {
+                return Err(Failure::internal(format!("{leader} answered without a result")));
+            };
+            Ok(Routed { value, leader_address: Some(leader.address.to_string()) })
+        })
     }
 
     /// Wraps a caller's public request for another node of this cluster, marked so that it is not forwarded again.

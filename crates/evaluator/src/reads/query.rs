@@ -51,7 +51,7 @@ impl Reader {
             && shard.may_have_locks()
             && let Some(footprint) = footprint_of_query(query)
         {
-            Box::pin(shard.await_unlocked(footprint, deadline)).await?;
+            shard.await_unlocked(footprint, deadline).await?;
         }
         let mut answer = self.read_on_time(shard, query, deadline).await;
         if let (Ok(answer), Some((caller, policy))) = (&mut answer, checked) {
@@ -72,7 +72,7 @@ impl Reader {
         }
         // Store the clock, and repeat the read with the stored clock. In the meantime, a command may have renewed a value that the first
         // read treated as expired.
-        Box::pin(shard.store_clock(deadline)).await?;
+        shard.store_clock(deadline).await?;
         self.read(shard, query, ReadTime::Stored, deadline).await?.answer
     }
 
@@ -152,7 +152,7 @@ impl Reader {
 pub async fn await_consistency(shard: &Shard, consistency: ReadConsistency, deadline: Instant) -> Result<(), Failure> {
     match consistency {
         ReadConsistency::Unspecified | ReadConsistency::Linearizable => shard.read_barrier(deadline).await,
-        ReadConsistency::Lease => Box::pin(shard.lease_barrier(deadline)).await,
+        ReadConsistency::Lease => shard.lease_barrier(deadline).await,
         ReadConsistency::Stale => Ok(()),
     }
 }

@@ -40,10 +40,10 @@ pub trait Operation: Send + Sized {
     }
 
     #[doc(hidden)]
-    fn run(
+    fn run<'a>(
         self,
-        frontend: &Frontend,
-        context: &RequestContext,
+        frontend: &'a Frontend,
+        context: &'a RequestContext,
     ) -> impl Future<Output = Result<Routed<Self::Response>, Failure>> + Send;
 }
 
@@ -67,13 +67,13 @@ macro_rules! operations {
                 &METHOD
             }
 
-            async fn run(
+            fn run<'a>(
                 self,
-                $frontend: &crate::frontend::Frontend,
-                $context: &crate::context::RequestContext,
-            ) -> Result<cirrus_cluster::Routed<Self::Response>, cirrus_proto::Failure> {
+                $frontend: &'a crate::frontend::Frontend,
+                $context: &'a crate::context::RequestContext,
+            ) -> impl Future<Output = Result<cirrus_cluster::Routed<Self::Response>, cirrus_proto::Failure>> + Send {
                 let $message = self;
-                operations!(@answer $shape $run)
+                operations!(@future $shape $run)
             }
         })*
     };
@@ -91,11 +91,14 @@ macro_rules! operations {
             prost::Message::encoded_len(response)
         }
     };
-    (@answer routed $run:expr) => {
-        $run
+    (@future routed $run:expr) => {
+        async move { $run }
     };
-    (@answer $other:ident $run:expr) => {
-        Result::<_, cirrus_proto::Failure>::map($run, cirrus_cluster::Routed::anywhere)
+    // These operations are rare or slow. A boxed future is compiled here, and not again for each protocol (docs/decisions/0054).
+    (@future $other:ident $run:expr) => {
+        futures::FutureExt::boxed(async move {
+            Result::<_, cirrus_proto::Failure>::map($run, cirrus_cluster::Routed::anywhere)
+        })
     };
 }
 

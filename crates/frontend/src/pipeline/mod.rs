@@ -216,7 +216,7 @@ async fn read(
 ) -> Result<Response, Failure> {
     match shards
         .router()
-        .query(shard_id, &query, deadline, may_forward)
+        .query_inline(shard_id, &query, deadline, may_forward)
         .instrument(read_span(rpc, shard_id))
         .await?
         .value

@@ -7,6 +7,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, LogCursor, LogId, LogSegment, SweepExpired};
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::StateHash;
+use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -49,14 +50,16 @@ impl Shard {
     ///
     /// # Errors
     /// Like [`Shard::read_barrier`].
-    pub async fn lease_barrier(&self, deadline: Instant) -> Result<(), Failure> {
-        // Only the group's own heartbeats renew the lease.
-        self.sleep.stay_awake();
-        let confirmed = async {
-            self.lease.confirm(self.id, &self.group, &self.applied).await?;
-            if self.holds_lease() { Ok(()) } else { self.reads.barrier(self.id).await }
-        };
-        self.bounded_read(deadline, confirmed).await
+    pub fn lease_barrier(&self, deadline: Instant) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            // Only the group's own heartbeats renew the lease.
+            self.sleep.stay_awake();
+            let confirmed = async {
+                self.lease.confirm(self.id, &self.group, &self.applied).await?;
+                if self.holds_lease() { Ok(()) } else { self.reads.barrier(self.id).await }
+            };
+            self.bounded_read(deadline, confirmed).await
+        })
     }
 
     fn holds_lease(&self) -> bool {
@@ -68,15 +71,17 @@ impl Shard {
     ///
     /// # Errors
     /// Like [`Shard::execute`], but never OUTCOME_UNKNOWN, since the caller only reads.
-    pub async fn store_clock(&self, deadline: Instant) -> Result<(), Failure> {
-        // A sweep removes expired values, and every change to the state also stores the clock. If many reads wait at the same time, their
-        // commands share one log entry.
-        let sweep = Command::own(Kind::SweepExpired(SweepExpired { limit: 1 }));
-        match self.execute(sweep, deadline).await {
-            Ok(_) => Ok(()),
-            Err(failure) if failure.reason == Reason::OutcomeUnknown => Err(no_quorum(self.id)),
-            Err(failure) => Err(failure),
-        }
+    pub fn store_clock(&self, deadline: Instant) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            // A sweep removes expired values, and every change to the state also stores the clock. If many reads wait at the same time,
+            // their commands share one log entry.
+            let sweep = Command::own(Kind::SweepExpired(SweepExpired { limit: 1 }));
+            match self.execute(sweep, deadline).await {
+                Ok(_) => Ok(()),
+                Err(failure) if failure.reason == Reason::OutcomeUnknown => Err(no_quorum(self.id)),
+                Err(failure) => Err(failure),
+            }
+        })
     }
 
     /// Returns the position after the last applied entry. It has slots only if the shard has taken part in a split.

@@ -52,17 +52,17 @@ impl NodeService {
                 // The sender has validated the command with its own limits, but this node's limits may be different.
                 cirrus_engine::validate(&command, &self.node.cluster().limits())?;
                 node.forwarded_commands().check_forwarded(shard_id, &command).await?;
-                let executed = node.router().command(shard_id, command, deadline, false).await?.value;
+                let executed = node.router().command_inline(shard_id, command, deadline, false).await?.value;
                 (execute_response::Kind::Reply(executed.reply), executed.applied_index)
             }
             Some(execute_request::Kind::Query(query)) => {
-                let mut routed = node.router().query(shard_id, &query, deadline, false).await?;
+                let mut routed = node.router().query_inline(shard_id, &query, deadline, false).await?;
                 let origin = extensions.get::<RequestInfo>().and_then(RequestInfo::origin);
                 if let Some(origin) = origin.filter(|origin| origin.lacks_room_for(|| routed.value.encoded_len())) {
                     drop(routed);
                     // Boxed, since the future of every forwarded request would otherwise be larger.
                     let _room = Box::pin(origin.room_by(deadline)).await?;
-                    routed = Box::pin(node.router().query(shard_id, &query, deadline, false)).await?;
+                    routed = node.router().query(shard_id, &query, deadline, false).await?;
                 }
                 (execute_response::Kind::Result(routed.value), 0)
             }

@@ -5,6 +5,7 @@ use cirrus_engine::{ShardHead, View};
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::StoredLock;
 use cirrus_proto::{Failure, Reason};
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::{Contention, ContentionMeter};
@@ -41,23 +42,25 @@ impl Shard {
     ///
     /// # Errors
     /// DEADLINE_EXCEEDED; NOT_LEADER or NO_LEADER if the replica stops.
-    pub async fn await_unlocked(&self, footprint: Footprint, deadline: Instant) -> Result<(), Failure> {
-        let mut next_index = self.applied_next();
-        let mut awaited = self.locks(Some(footprint.clone())).await?;
-        if !awaited.is_empty() {
-            footprint.users.iter().take(1).for_each(|user| self.contention.note_wait(user));
-        }
-        while !awaited.is_empty() {
-            if self.wait_applied(next_index, deadline).await.is_err() {
-                let text = format!("the deadline passed while the read waited for a lock in shard {}", self.id);
-                let late = Failure::new(Reason::DeadlineExceeded, text);
-                return Err(if Instant::now() < deadline { self.elsewhere() } else { late });
+    pub fn await_unlocked(&self, footprint: Footprint, deadline: Instant) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            let mut next_index = self.applied_next();
+            let mut awaited = self.locks(Some(footprint.clone())).await?;
+            if !awaited.is_empty() {
+                footprint.users.iter().take(1).for_each(|user| self.contention.note_wait(user));
             }
-            next_index = self.applied_next();
-            let held = self.locks(Some(footprint.clone())).await?;
-            awaited.retain(|lock| held.iter().any(|other| other.token == lock.token));
-        }
-        Ok(())
+            while !awaited.is_empty() {
+                if self.wait_applied(next_index, deadline).await.is_err() {
+                    let text = format!("the deadline passed while the read waited for a lock in shard {}", self.id);
+                    let late = Failure::new(Reason::DeadlineExceeded, text);
+                    return Err(if Instant::now() < deadline { self.elsewhere() } else { late });
+                }
+                next_index = self.applied_next();
+                let held = self.locks(Some(footprint.clone())).await?;
+                awaited.retain(|lock| held.iter().any(|other| other.token == lock.token));
+            }
+            Ok(())
+        })
     }
 
     /// Returns how much the requests get in each other's way, while this replica leads.
