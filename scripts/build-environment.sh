@@ -94,7 +94,6 @@ install_missing() {
         echo "Installing cargo-nextest, which takes minutes" >&2
         with_progress cargo install --quiet --locked cargo-nextest --version 0.9.143 >&2
     fi
-    [[ ${1:-} == python ]] || begin_rocksdb
 }
 
 # Installs the packages in the current folder's lock file, unless they are there.
@@ -103,10 +102,20 @@ install_node_modules() {
     [[ ! package-lock.json -nt node_modules/.package-lock.json ]] || npm ci --ignore-scripts --prefer-offline --loglevel=error
 }
 
-# Makes cargo link the precompiled RocksDB library that all builds share. If this library is missing, starts to compile it in the
-# background. Cargo needs it only to link programs, and can compile the Rust libraries in the meantime.
-begin_rocksdb() {
+# Makes cargo link a RocksDB for development: a ready library if there is one, and otherwise our own (docs/decisions/0085).
+# CIRRUS_COMPILE_ROCKSDB=1 always chooses our own, and a ROCKSDB_LIB_DIR that is set already stays.
+use_any_rocksdb() {
     [[ -z ${ROCKSDB_LIB_DIR:-} ]] || return 0
+    if [[ -z ${CIRRUS_COMPILE_ROCKSDB:-} ]] && ROCKSDB_LIB_DIR=$(scripts/fetch-rocksdb); then
+        export ROCKSDB_LIB_DIR
+    else
+        use_own_rocksdb
+    fi
+}
+
+# Makes cargo link the RocksDB that scripts/build-rocksdb compiles. If this library is missing, starts to compile it in the background.
+# Cargo needs it only to link programs, and can compile the Rust libraries in the meantime.
+use_own_rocksdb() {
     ROCKSDB_LIB_DIR=$(scripts/build-rocksdb --where)
     export ROCKSDB_LIB_DIR
     [[ ! -f $ROCKSDB_LIB_DIR/librocksdb.a ]] || return 0
@@ -144,6 +153,7 @@ build_program() {
 # Builds a program with the profile `dev`. Cargo chooses the features of dependencies for the selected packages, and compiles a dependency
 # and all that use it again for each choice. So every build with this profile selects the whole workspace (docs/decisions/0054).
 build_dev() {
+    use_any_rocksdb
     build_program "$1" --workspace
 }
 
@@ -151,6 +161,8 @@ build_dev() {
 # failed build would not stop the script there, and the script would use an older binary.
 build_release() {
     echo "Optimising everything as one program, which takes minutes" >&2
+    # This overrides a ROCKSDB_LIB_DIR from the developer's shell, which may name a library for development.
+    use_own_rocksdb
     build_program cirrus --release -p cirrus-cli
     # shellcheck disable=SC2034  # Read by the scripts that source this.
     release_binary=$CARGO_TARGET_DIR/release/cirrus

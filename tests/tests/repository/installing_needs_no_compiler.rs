@@ -166,9 +166,12 @@ async fn the_debian_packages_service_runs_and_reports() -> TestResult {
     let directory = TempDir::new()?;
     let deb = package("deb", directory.path()).await?;
     let depends = run("dpkg-deb", &["--field", text(&deb), "Depends"]).await?;
-    for library in ["libc6 (>= 2.", "libstdc++6 (>= ", "libgcc-s1 (>= "] {
+    for library in ["libc6 (>= 2.", "libgcc-s1 (>= "] {
         assert!(depends.contains(library), "{depends}");
     }
+    // With a fetched RocksDB, the binary contains its libstdc++ (docs/decisions/0085).
+    let loads_libstdcxx = run("ldd", &[text(&cirrus_binary()?)]).await?.contains("libstdc++");
+    assert_eq!(depends.contains("libstdc++6 (>= "), loads_libstdcxx, "{depends}");
     let root = directory.path().join("root");
     run("dpkg-deb", &["--extract", text(&deb), text(&root)]).await?;
 
