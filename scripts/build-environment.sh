@@ -9,6 +9,28 @@ fail() {
     exit 1
 }
 
+# Fails unless Cirrus can be built on this system. This part must also run in the old bash of macOS.
+check_system() {
+    local system
+    system="$(uname -s) on $(uname -m)"
+    case $system in
+    'Linux on x86_64' | 'Linux on aarch64')
+        ! getconf GNU_LIBC_VERSION >/dev/null 2>&1 || return 0
+        system="$system without glibc"
+        ;;
+    esac
+    fail "Cirrus needs Linux with glibc on x86_64 or aarch64, and this is $system. $(container_advice)"
+}
+
+container_advice() {
+    cat <<'ADVICE'
+To work in a container, run this in the repository, and then repeat your command there:
+  docker run --rm -it --shm-size 5g -v "$PWD":/cirrus -v cirrus-cache:/root/.cache -w /cirrus rust:1.95-trixie
+ADVICE
+}
+
+check_system
+
 as_root() {
     if ((EUID == 0)); then
         "$@"
@@ -66,7 +88,7 @@ install_missing() {
     fi
     if ((${#packages[@]})); then
         command -v apt-get >/dev/null ||
-            fail "this system has no apt-get; install what Debian calls ${packages[*]} and try again"
+            fail "this system has no apt-get; install what Debian calls ${packages[*]} and try again. $(container_advice)"
         echo "Installing ${packages[*]}" >&2
         as_root apt-get update -qq >&2
         as_root env DEBIAN_FRONTEND=noninteractive \
