@@ -150,7 +150,7 @@ pub fn cirrus_binary() -> Result<PathBuf> {
     let path = profile.join("cirrus");
     ensure!(
         path.is_file(),
-        "{} does not exist: build it first (cargo build -p cirrus-cli), or name another in CIRRUS_BIN",
+        "{} does not exist: build it first (cargo build), or name another in CIRRUS_BIN",
         path.display()
     );
     Ok(path)

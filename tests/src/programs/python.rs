@@ -76,7 +76,7 @@ pub async fn with_cirrus() -> Result<PathBuf> {
         std::fs::read(&wheel).context("CIRRUS_TEST_WHEEL")?.hash(&mut hash);
         return environment("python-wheel", &["--no-index", &wheel], &format!("{:x}", hash.finish())).await;
     }
-    let library = profile_directory()?.join("libcirrus_python.so");
+    let library = profile_directory()?.join("deps/libcirrus_python.so");
     ensure!(library.is_file(), "{} does not exist: build it first (cargo build --workspace --lib)", library.display());
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/python/python/cirrus");
     let mut links = vec![(library, OsString::from("_native.abi3.so"))];
