@@ -44,7 +44,9 @@ impl Lifecycle {
             return Some("its executor ended".to_owned());
         }
         match self.group.with_raft_state(|_| ()).await {
-            Err(Fatal::Stopped) => None,
+            Err(Fatal::Stopped) if self.is_stopping() => None,
+            // After a panic in the state machine, openraft stops as if it had been asked to.
+            Err(Fatal::Stopped) => Some("its state machine ended".to_owned()),
             Err(fatal) => Some(fatal.to_string()),
             Ok(()) => Some("its core fell silent".to_owned()),
         }
@@ -73,7 +75,7 @@ impl Lifecycle {
         {
             tracing::error!(shard = self.shard_id, %error, "the executor had panicked");
         }
-        if let Err(error) = self.group.shutdown().await {
+        if let Err(error) = self.group.try_shutdown().await {
             tracing::error!(shard = self.shard_id, %error, "the group did not stop cleanly");
         }
     }

@@ -58,6 +58,26 @@ async fn a_group_that_panics_is_restarted_with_all_that_it_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_group_whose_state_machine_panics_is_restarted() {
+    let node = TestNode::lead_alone(Settings { shard_id: 41, ..Settings::default() }).await;
+    assert_eq!(failures(41), 0);
+    let before = node.shard();
+    before.execute(increment("counter"), soon()).await.unwrap();
+
+    before.group().external_state_machine_request(|_| panic!("as the test wants")).await.unwrap();
+    // openraft only notices the panic when it has an entry to apply.
+    let deadline = soon();
+    while failures(41) == 0 {
+        assert!(Instant::now() < deadline, "the failure is not noticed");
+        before.execute(put("key", "value"), Instant::now() + Duration::from_millis(100)).await.unwrap_err();
+    }
+
+    until("another group runs", || !Arc::ptr_eq(&node.shard(), &before)).await;
+    node.until_it_leads().await;
+    assert_eq!(incremented(&node.shard().execute(increment("counter"), soon()).await.unwrap()), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_follower_acknowledges_only_what_is_on_its_disk() {
     let cluster = Cluster::start(2, Settings { shard_id: 30, ..Settings::default() }).await;
     cluster.put("key", "first").await;
