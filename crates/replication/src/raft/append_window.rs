@@ -66,7 +66,7 @@ impl AppendWindow {
 /// Returns the size of a request's entries, in bytes.
 pub(crate) fn entry_bytes(request: &AppendRequest) -> usize {
     let bytes = request.entries.iter().map(|entry| match &entry.payload {
-        EntryPayload::Normal(proposal) => proposal.0.len(),
+        EntryPayload::Normal(proposal) => proposal.loaded_bytes(),
         _ => 0,
     });
     bytes.sum()

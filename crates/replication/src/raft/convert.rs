@@ -91,7 +91,8 @@ pub(crate) fn stored_membership_from_pb(stored: pb::StoredMembership) -> Result<
 pub(crate) fn entry_to_pb(entry: Entry) -> pb::Entry {
     let payload = match entry.payload {
         Payload::Blank => pb::entry::Payload::Blank(pb::Blank {}),
-        Payload::Normal(proposal) => pb::entry::Payload::Proposal(proposal.0),
+        Payload::Normal(ProposalBytes::Loaded(bytes)) => pb::entry::Payload::Proposal(bytes),
+        Payload::Normal(ProposalBytes::Deferred) => unreachable!("a deferred proposal is only applied"),
         Payload::Membership(membership) => pb::entry::Payload::Membership(membership_to_pb(&membership)),
     };
     pb::Entry { log_id: Some(log_id_to_pb(&entry.log_id)), payload: Some(payload) }
@@ -101,7 +102,7 @@ pub(crate) fn entry_from_pb(entry: pb::Entry) -> Result<Entry, Malformed> {
     let log_id = entry.log_id.as_ref().ok_or_else(|| Malformed::new("Entry", "log_id is missing"))?;
     let payload = match entry.payload.ok_or_else(|| Malformed::new("Entry", "payload is missing"))? {
         pb::entry::Payload::Blank(_) => Payload::Blank,
-        pb::entry::Payload::Proposal(proposal) => Payload::Normal(ProposalBytes(proposal)),
+        pb::entry::Payload::Proposal(proposal) => Payload::Normal(ProposalBytes::Loaded(proposal)),
         pb::entry::Payload::Membership(membership) => Payload::Membership(membership_from_pb(membership)?),
     };
     Ok(Entry { log_id: log_id_from_pb(log_id), payload })
@@ -183,7 +184,7 @@ mod tests {
             Entry { log_id: LogId::new_term_index(1, 0), payload: Payload::Blank },
             Entry {
                 log_id: LogId::new_term_index(2, 7),
-                payload: Payload::Normal(ProposalBytes(Bytes::from_static(b"xyz"))),
+                payload: Payload::Normal(ProposalBytes::Loaded(Bytes::from_static(b"xyz"))),
             },
             Entry {
                 log_id: LogId::new_term_index(u64::MAX, u64::MAX),

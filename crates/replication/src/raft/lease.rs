@@ -6,8 +6,8 @@
 //! message from any leader has *arrived*. Every new leader needs a vote from that quorum, so it is elected after those reads have ended.
 //! Only a leader that hands over its leadership releases the votes early, and it stops reading first.
 //!
-//! The leader records the times of sending itself. openraft credits an answer to the last queued request that ends with the same entry, and
-//! that may be a later commit notice which never arrived.
+//! The leader records the times of sending itself, since openraft does not know which of its requests `network` has dropped, or sent
+//! without asking for an answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,6 @@
 //! Adapts a shard's part of the node's log to openraft.
 
+use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
@@ -13,13 +14,18 @@ use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::oneshot;
 
+use crate::raft::applied_index::AppliedIndex;
 use crate::raft::completions::Completions;
 use crate::raft::convert::{entry_from_bytes, entry_to_pb, log_id_from_pb, log_id_to_pb, vote_from_pb, vote_to_pb};
-use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
+use crate::raft::types::{Entry, LogId, Payload, ProposalBytes, TypeConfig, Vote};
 
 /// Maximum total size, in bytes, of the entries that are read in one step, to be sent to a follower or applied. A larger entry is read by
 /// itself.
 const READ_BYTES_MAX: usize = 1024 * 1024;
+
+/// A part of the log keeps its proposals on the way to the state machine if it begins within this many entries of the applied index. So at
+/// most this many parts, of [`READ_BYTES_MAX`] each, wait in memory.
+const PREFETCH_DISTANCE_MAX: u64 = 8;
 
 /// How often to check whether the disk has caught up, if it is too slow for the entries that arrive.
 const FULL_PAUSE: Duration = Duration::from_millis(2);
@@ -31,12 +37,18 @@ pub(crate) struct LogStore {
     /// The shard's state. The log is its write-ahead log, so entries may only be purged once their effects are on disk in the state's own
     /// files.
     state: Arc<ShardState>,
+    applied: Arc<AppliedIndex>,
     completions: Completions,
 }
 
 impl LogStore {
-    pub(crate) fn new(log: ShardLog, state: Arc<ShardState>, completions: Completions) -> Self {
-        LogStore { log, state, completions }
+    pub(crate) fn new(
+        log: ShardLog,
+        state: Arc<ShardState>,
+        applied: Arc<AppliedIndex>,
+        completions: Completions,
+    ) -> Self {
+        LogStore { log, state, applied, completions }
     }
 
     async fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
@@ -70,6 +82,44 @@ impl LogStore {
     }
 }
 
+/// Drops an entry's proposal from memory. [`DeferredReader`] reads it again.
+fn defer(entry: &mut Entry) {
+    if let Payload::Normal(proposal) = &mut entry.payload {
+        *proposal = ProposalBytes::Deferred;
+    }
+}
+
+/// Reads deferred proposals from the log, a part at a time, for one batch of entries that are applied.
+#[derive(Default)]
+pub(super) struct DeferredReader {
+    /// What is left of the part that was read last.
+    part: VecDeque<Entry>,
+}
+
+impl DeferredReader {
+    /// Returns the entry with its proposal. Entries must come in the order of the log.
+    pub(super) async fn load(&mut self, log: &LogStore, entry: Entry) -> io::Result<Entry> {
+        if !matches!(entry.payload, Payload::Normal(ProposalBytes::Deferred)) {
+            return Ok(entry);
+        }
+
+        let index = entry.log_id.index;
+        while self.part.front().is_some_and(|passed| passed.log_id.index < index) {
+            self.part.pop_front();
+        }
+        if self.part.is_empty() {
+            // Entries that are not committed may be truncated while they are read.
+            let last_index = log.log.committed().map_or(index, |committed| committed.index.max(index));
+            self.part = log.read(index, last_index + 1, READ_BYTES_MAX).await?.into();
+        }
+
+        match self.part.pop_front() {
+            Some(loaded) if loaded.log_id == entry.log_id => Ok(loaded),
+            _ => Err(io::Error::other(format!("the log lacks the committed entry {}", entry.log_id))),
+        }
+    }
+}
+
 impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
@@ -80,6 +130,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     /// Reads committed entries for openraft to apply. Reads them in parts, since a replica that is catching up may have gigabytes of them.
+    /// openraft collects the whole stream before it applies any of it, so all but the first proposals are deferred.
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -89,7 +140,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let parts = futures::stream::unfold(start, move |next| {
             let log = log.clone();
             async move {
-                let read = log.read(next, end, READ_BYTES_MAX).await;
+                let mut read = log.read(next, end, READ_BYTES_MAX).await;
+                if next >= log.applied.next() + PREFETCH_DISTANCE_MAX
+                    && let Ok(entries) = &mut read
+                {
+                    entries.iter_mut().for_each(defer);
+                }
                 let next = match &read {
                     Ok(entries) => entries.last()?.log_id.index + 1,
                     Err(_) => end,

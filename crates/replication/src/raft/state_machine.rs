@@ -25,11 +25,11 @@ use tokio::task::JoinHandle;
 use crate::errors::Malformed;
 use crate::raft::applied_index::AppliedIndex;
 use crate::raft::convert::{log_id_from_pb, log_id_to_pb, membership_to_pb, stored_membership_from_pb};
-use crate::raft::log::into_io;
+use crate::raft::log::{DeferredReader, LogStore, into_io};
 use crate::raft::positions::Positions;
 use crate::raft::splits::Splits;
 use crate::raft::state_hash::ApplyStops;
-use crate::raft::types::{ApplyOutcome, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::raft::types::{ApplyOutcome, LogId, Payload, ProposalBytes, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::snapshot::source::{CurrentSnapshot, OwnState, SnapshotBuilder, SnapshotSource};
 use crate::state_view::StateView;
 
@@ -43,6 +43,8 @@ const APPLY_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(crate) struct StateMachine {
     shard_id: u32,
     state: Arc<ShardState>,
+    /// Has the proposals that were deferred.
+    log: LogStore,
     fence: pb::StoredFence,
     snapshots: PathBuf,
     current: CurrentSnapshot,
@@ -62,6 +64,7 @@ impl StateMachine {
     pub(crate) fn open(
         shard_id: u32,
         state: Arc<ShardState>,
+        log: LogStore,
         snapshots: PathBuf,
         applied: Arc<AppliedIndex>,
         stops: Arc<ApplyStops>,
@@ -78,6 +81,7 @@ impl StateMachine {
             positions,
             shard_id,
             state,
+            log,
             fence,
             snapshots,
             current: CurrentSnapshot::default(),
@@ -110,10 +114,11 @@ impl StateMachine {
                 });
             }
             // An empty entry has no effects. A leader commits one only to derive the id of a new replica from its index.
-            Payload::Normal(bytes) if bytes.0.is_empty() => {}
-            Payload::Normal(bytes) => {
-                let size = bytes.0.len();
-                let proposal = pb::Proposal::decode(bytes.0).map_err(|error| Malformed::new("Proposal", error))?;
+            Payload::Normal(ProposalBytes::Loaded(bytes)) if bytes.is_empty() => {}
+            Payload::Normal(ProposalBytes::Deferred) => unreachable!("a proposal is loaded before it is staged"),
+            Payload::Normal(ProposalBytes::Loaded(bytes)) => {
+                let size = bytes.len();
+                let proposal = pb::Proposal::decode(bytes).map_err(|error| Malformed::new("Proposal", error))?;
                 if !admits(&self.fence, log_id.leader_id.term, &proposal) {
                     self.skipped.increment(1);
                     tracing::warn!(
@@ -287,8 +292,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let mut staged = Staged::new(&self.positions);
         let mut waiting = false;
+        let mut deferred = DeferredReader::default();
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
+            let entry = deferred.load(&self.log, entry).await?;
             let index = entry.log_id.index;
             let outcome = self.stage(&mut staged, &entry.log_id, entry.payload)?;
             if let Some(responder) = responder {

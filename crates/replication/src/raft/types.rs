@@ -40,11 +40,28 @@ impl openraft::RaftTypeConfig for TypeConfig {
 
 /// An encoded `cirrus.internal.v1.Proposal`. It is only decoded when it is applied.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct ProposalBytes(pub(crate) Bytes);
+pub(crate) enum ProposalBytes {
+    Loaded(Bytes),
+    /// Left in the log while the entry waits to be applied. Only `LogStore::entries_stream` makes this, for the state machine.
+    Deferred,
+}
+
+impl ProposalBytes {
+    /// Returns the memory that the proposal takes.
+    pub(crate) fn loaded_bytes(&self) -> usize {
+        match self {
+            ProposalBytes::Loaded(bytes) => bytes.len(),
+            ProposalBytes::Deferred => 0,
+        }
+    }
+}
 
 impl fmt::Debug for ProposalBytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "proposal of {} bytes", self.0.len())
+        match self {
+            ProposalBytes::Loaded(bytes) => write!(f, "proposal of {} bytes", bytes.len()),
+            ProposalBytes::Deferred => write!(f, "deferred proposal"),
+        }
     }
 }
 

@@ -290,7 +290,7 @@ impl Executor {
         leading.in_flight += 1;
         let write = self
             .group
-            .write(ProposalBytes(Bytes::from(proposal.encode_to_vec())))
+            .write(ProposalBytes::Loaded(Bytes::from(proposal.encode_to_vec())))
             .with_leader(term)
             .responder(completion);
         // This waits only while openraft's queue is full. A stopped group drops the completion, which answers the clients and notifies this

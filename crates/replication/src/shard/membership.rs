@@ -69,7 +69,7 @@ impl Shard {
         // If the receiver is gone, nobody is waiting for the result.
         let completion = Completion::new(move |result: Option<WriteResult>| drop(sender.send(result)));
         let term = self.term();
-        let write = self.group().write(ProposalBytes(Bytes::new())).with_leader(term).responder(completion);
+        let write = self.group().write(ProposalBytes::Loaded(Bytes::new())).with_leader(term).responder(completion);
         // If the group has stopped, it drops the completion, which ends the wait below.
         let _ = write.await;
         match committed.await.ok().flatten() {

@@ -136,18 +136,20 @@ impl Shard {
         create_directory(&**state.disk(), &snapshots).map_err(Failure::internal)?;
         let applied = Arc::new(AppliedIndex::default());
         let apply_stops = Arc::new(ApplyStops::default());
+        let log = context.log.shard(shard_id);
+        let log_store = LogStore::new(log.clone(), state.clone(), applied.clone(), context.completions.clone());
         let state_machine = StateMachine::open(
             shard_id,
             state.clone(),
+            log_store.clone(),
             snapshots,
             applied.clone(),
             apply_stops.clone(),
             splits.clone(),
         )
         .map_err(|error| Failure::internal(format!("shard {shard_id}: {error}")))?;
-        let (log, positions) = (context.log.shard(shard_id), state_machine.positions());
+        let positions = state_machine.positions();
         let replica_id = log.replica_id();
-        let log_store = LogStore::new(log.clone(), state.clone(), context.completions.clone());
         let config =
             context.timing.raft_config(shard_id).map_err(|error| Failure::invalid_field("replication", error))?;
         let followers = Followers::new(shard_id, log.clone(), context.transfers.clone());

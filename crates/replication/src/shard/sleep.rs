@@ -142,7 +142,7 @@ impl Sleep {
         }
     }
 
-    /// Ends the shared heartbeats for the rest of the term. If the hand-over fails, the followers must time out.
+    /// Ends the shared heartbeats for the rest of the term. If the hand-over fails, the replicas must time out, and elect anew.
     pub(crate) fn hand_over(&self, term: u64) {
         self.state.lock().handed_over_in = Some(term);
     }

@@ -240,7 +240,7 @@ async fn propose(shard: &Shard, term: u64, sequence: u64) -> ApplyOutcome {
     let proposal = pb::Proposal { term, sequence, effects: vec![put], ..Default::default() };
     let (sender, receiver) = oneshot::channel();
     let completion = Completion::new(move |result| drop(sender.send(result)));
-    let write = shard.group().write(ProposalBytes(proposal.encode_to_vec().into())).responder(completion);
+    let write = shard.group().write(ProposalBytes::Loaded(proposal.encode_to_vec().into())).responder(completion);
     write.await.unwrap();
     receiver.await.unwrap().unwrap().unwrap().data
 }

@@ -30,7 +30,7 @@ async fn a_follower_applies_the_entries_after_a_snapshot_that_arrives_late() {
     source.stop().await;
     follower.gateway.open();
     let completions = leader.replication.context.completions.clone();
-    let mut log = LogStore::new(source.log().clone(), source.state().clone(), completions);
+    let mut log = LogStore::new(source.log().clone(), source.state().clone(), Default::default(), completions);
     let vote = log.read_vote().await.unwrap().unwrap();
     let entries = log.try_get_log_entries(..).await.unwrap();
     let last = entries.last().map(|entry| entry.log_id);

@@ -67,8 +67,12 @@ async fn a_snapshot_does_not_skip_a_split_that_the_follower_has_acknowledged() {
     source.stop().await;
     leader.replication.shard(2).unwrap().stop().await;
     follower.gateway.open();
-    let mut log =
-        LogStore::new(source.log().clone(), source.state().clone(), leader.replication.context.completions.clone());
+    let mut log = LogStore::new(
+        source.log().clone(),
+        source.state().clone(),
+        Default::default(),
+        leader.replication.context.completions.clone(),
+    );
     let (vote, entries) = (log.read_vote().await.unwrap().unwrap(), log.try_get_log_entries(..=index).await.unwrap());
     let append = AppendRequest { vote, prev_log_id: None, entries, leader_commit: None };
     assert!(follower.shard().group().append_entries(append).await.unwrap().is_ok());
