@@ -1,4 +1,4 @@
-//! BullMQ, RQ and Celery, as unchanged packages, each work off 10,000 jobs while leaders are killed, and no job is lost
+//! BullMQ, RQ and Celery, as unchanged packages, each work off many jobs while leaders are killed, and no job is lost
 //! whose enqueue was acknowledged.
 //!
 //! The clients' node is never the one that is killed. So this covers the commands that are under way when the leader
@@ -22,13 +22,13 @@ const PROGRAMS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/job_queues");
 
 /// Python's queues take more than a minute of processor time for 10,000 jobs.
 fn python_jobs() -> usize {
-    cirrus_tests::tier::size(1000, 10_000)
+    cirrus_tests::tier::size(500, 10_000)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bullmq_runs_every_acknowledged_job_while_leaders_are_killed() -> TestResult {
     install_node_modules().await?;
-    runs_every_acknowledged_job(Path::new("node"), "bullmq_jobs.js", 10_000).await
+    runs_every_acknowledged_job(Path::new("node"), "bullmq_jobs.js", cirrus_tests::tier::size(2000, 10_000)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -11,7 +11,6 @@ use rand::prelude::*;
 use crate::client::{RedisClient, connect};
 use crate::memory::Node;
 
-const COMMANDS: usize = 100_000;
 const TYPES: [&str; 6] = ["string", "list", "hash", "set", "zset", "stream"];
 
 struct Generator {
@@ -142,7 +141,8 @@ async fn compare(protocol: u64) -> Result<()> {
     let templates = include_str!("commands.txt").lines().filter(|line| !line.starts_with('#')).collect();
     let mut generator = Generator { random: StdRng::seed_from_u64(seed), templates, last_id: 0, ttl: 0 };
     let (mut differences, mut errors, mut starts_anew) = (BTreeMap::new(), 0, true);
-    for step in 0..COMMANDS {
+    let steps: usize = cirrus_tests::tier::size(25_000, 100_000);
+    for step in 0..steps {
         for client in [&mut real, &mut own].into_iter().filter(|_| starts_anew) {
             client.expect(&format!("RESET\nHELLO {protocol}\nFLUSHALL"), "OK").await?;
         }
@@ -161,10 +161,7 @@ async fn compare(protocol: u64) -> Result<()> {
         }
     }
     ensure!(differences.is_empty(), "\n{}", String::from_iter(differences.into_values()));
-    ensure!(
-        (COMMANDS / 10..COMMANDS / 2).contains(&errors),
-        "{errors} errors are too few or too many for a useful test"
-    );
+    ensure!((steps / 10..steps / 2).contains(&errors), "{errors} errors are too few or too many for a useful test");
     Ok(())
 }
 
