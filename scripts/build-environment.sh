@@ -125,20 +125,21 @@ install_node_modules() {
 }
 
 # Makes cargo link a RocksDB for development: a ready library if there is one, and otherwise our own (docs/decisions/0085).
-# CIRRUS_COMPILE_ROCKSDB=1 always chooses our own, and a ROCKSDB_LIB_DIR that is set already stays.
+# A ROCKSDB_LIB_DIR that is set already stays, unless CIRRUS_COMPILE_ROCKSDB=1 asks for our own.
 use_any_rocksdb() {
-    [[ -z ${ROCKSDB_LIB_DIR:-} ]] || return 0
-    if [[ -z ${CIRRUS_COMPILE_ROCKSDB:-} ]] && ROCKSDB_LIB_DIR=$(scripts/fetch-rocksdb); then
-        export ROCKSDB_LIB_DIR
-    else
+    if [[ -n ${CIRRUS_COMPILE_ROCKSDB:-} ]]; then
         use_own_rocksdb
+    elif [[ -z ${ROCKSDB_LIB_DIR:-} ]]; then
+        ROCKSDB_LIB_DIR=$(scripts/fetch-rocksdb) || use_own_rocksdb
+        export ROCKSDB_LIB_DIR
     fi
 }
 
 # Makes cargo link the RocksDB that scripts/build-rocksdb compiles. If this library is missing, starts to compile it in the background.
 # Cargo needs it only to link programs, and can compile the Rust libraries in the meantime.
 use_own_rocksdb() {
-    ROCKSDB_LIB_DIR=$(scripts/build-rocksdb --where)
+    [[ -z ${rocksdb_job:-} ]] || return 0
+    ROCKSDB_LIB_DIR=$(scripts/build-rocksdb --where) || fail "RocksDB cannot be compiled"
     export ROCKSDB_LIB_DIR
     [[ ! -f $ROCKSDB_LIB_DIR/librocksdb.a ]] || return 0
     # The compilers run in their own process group, so that the loop below can stop them when this script ends, even if the script is
