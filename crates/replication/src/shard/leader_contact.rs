@@ -29,7 +29,6 @@ pub(crate) async fn announce(
     mut known: watch::Receiver<LeaderView>,
     announced: watch::Sender<LeaderView>,
 ) {
-    let started = Instant::now();
     let mut leaderless_since = None;
     let mut unacknowledged_since = None;
     loop {
@@ -39,9 +38,7 @@ pub(crate) async fn announce(
             Some(_) if view.is_here => Some(silence_of_quorum(replica_id, &group, &mut unacknowledged_since)),
             // The silence is `None` if this replica has not heard from the leader since it started.
             Some(_) => match silence_of_leader(&group).await {
-                // openraft also counts reading the vote from disk as hearing from the leader, so ignore anything from before this replica
-                // started.
-                Ok(silence) => silence.filter(|silence| *silence < started.elapsed()),
+                Ok(silence) => silence,
                 Err(_) => return,
             },
         };
@@ -74,8 +71,8 @@ pub(crate) async fn announce(
 
 /// Returns how long ago this follower last heard from its leader.
 async fn silence_of_leader(group: &Group) -> Result<Option<Duration>, Fatal<TypeConfig>> {
-    // Every message from the leader renews this replica's vote for it.
-    group.with_raft_state(|state| state.vote_last_modified().map(|heard| heard.elapsed())).await
+    // The time of the vote would not do: openraft also renews it when the replica starts.
+    group.with_raft_state(|state| state.last_leader_contact().map(|heard| heard.elapsed())).await
 }
 
 /// Returns how long ago this leader last heard from a quorum.

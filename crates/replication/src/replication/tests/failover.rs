@@ -42,6 +42,20 @@ async fn a_leader_whose_process_has_ended_is_replaced_without_a_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_follower_names_no_leader_that_it_has_not_heard_from() {
+    let mut cluster = without_timeouts().await;
+    let follower = cluster.0.pop().unwrap();
+    for node in &cluster.0 {
+        node.shard().stop().await;
+    }
+
+    let follower = follower.crash_and_restart().await;
+    let mut views = follower.shard().leader();
+    let settled = views.wait_for(|view| view.leader.is_some() || view.is_overdue).await.unwrap();
+    assert_eq!(settled.leader, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_sleeping_follower_starts_no_election_and_waking_undoes_no_resignation() {
     let cluster = Cluster::start(3, Settings::default()).await;
     cluster.transfer_to(1).await;
