@@ -3,11 +3,13 @@
 //! openraft takes every entry up to the committed index for its own, without comparing the terms. It would apply the leader's later entries
 //! on top of a different history, and so overwrite the last copy of the lost writes.
 
+use std::cmp;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cirrus_proto::internal::v1 as pb;
 
-use crate::raft::types::{AppendRequest, LogId};
+use crate::raft::convert::log_id_to_pb;
+use crate::raft::types::AppendRequest;
 
 /// Whether a leader has contradicted a replica's committed entries.
 #[derive(Default)]
@@ -28,12 +30,15 @@ impl Divergence {
         term: impl Fn() -> u64,
         request: &AppendRequest,
     ) -> Result<(), String> {
-        let sent = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
-        let last_shared: Option<&LogId> = sent.take_while(|id| id.index <= committed.index).last();
+        let mut sent = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
+        let Some(other) = sent.find(|id| contradicts(log_id_to_pb(id), committed)) else { return Ok(()) };
         // A deposed leader may have other entries. The group refuses it anyway.
-        let contradicts = |id: &&LogId| id.leader_id.term > committed.term && request.vote.leader_id().term >= term();
-        let Some(other) = last_shared.filter(contradicts) else { return Ok(()) };
-        let problem = format!("the leader lacks entries {} to {}, which were committed", other.index, committed.index);
+        if request.vote.leader_id().term < term() {
+            return Ok(());
+        }
+
+        let first_lost = other.index.min(committed.index);
+        let problem = format!("the leader lacks entries {first_lost} to {}, which were committed", committed.index);
         if !self.is_found.swap(true, Ordering::Relaxed) {
             tracing::error!(
                 shard = shard_id,
@@ -42,5 +47,52 @@ impl Divergence {
             );
         }
         Err(problem)
+    }
+}
+
+/// Whether no log can contain both entries. Terms never decrease along a log.
+fn contradicts(sent: pb::LogId, committed: pb::LogId) -> bool {
+    match sent.index.cmp(&committed.index) {
+        cmp::Ordering::Less => sent.term > committed.term,
+        cmp::Ordering::Equal => sent.term != committed.term,
+        cmp::Ordering::Greater => sent.term < committed.term,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::convert::log_id_from_pb;
+    use crate::raft::types::Vote;
+
+    const OWN_TERM: u64 = 7;
+    const COMMITTED: pb::LogId = pb::LogId { term: 5, index: 10 };
+
+    fn diverges(leader_term: u64, sent: pb::LogId) -> bool {
+        let request = AppendRequest {
+            vote: Vote::new_committed(leader_term, 1),
+            prev_log_id: Some(log_id_from_pb(&sent)),
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let divergence = Divergence::default();
+        let is_refused = divergence.check(1, COMMITTED, || OWN_TERM, &request).is_err();
+        assert_eq!(divergence.is_found(), is_refused);
+        is_refused
+    }
+
+    #[test]
+    fn a_leader_whose_log_cannot_contain_the_committed_entry_is_refused_unless_it_is_deposed() {
+        for (term, index) in [(6, 9), (6, 10), (4, 10), (4, 11)] {
+            assert!(diverges(OWN_TERM, pb::LogId { term, index }), "term {term}, index {index}");
+            assert!(!diverges(OWN_TERM - 1, pb::LogId { term, index }), "term {term}, index {index}");
+        }
+    }
+
+    #[test]
+    fn a_leader_whose_log_may_contain_it_is_accepted() {
+        for (term, index) in [(4, 9), (5, 9), (5, 10), (5, 11), (6, 11)] {
+            assert!(!diverges(OWN_TERM, pb::LogId { term, index }), "term {term}, index {index}");
+        }
     }
 }
