@@ -189,15 +189,11 @@ impl NetStreamAppend<TypeConfig> for Network {
             while !self.link.is_connected() && Instant::now() < gives_up {
                 tokio::time::sleep(LINK_WAIT_PAUSE).await;
             }
-            let (call, answers) = match self.link.open_appends() {
-                Ok(opened) => opened,
-                Err(down) => {
-                    // Read a request before failing: openraft only waits between attempts if its requests are read, and would otherwise
-                    // retry in a busy loop.
-                    input.next().await;
-                    return Err(unreachable(down));
-                }
-            };
+            // A follower learns of a stream by its first request. It would never answer the end of an empty one.
+            let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
+            let input = futures::stream::iter([first]).chain(input);
+
+            let (call, answers) = self.link.open_appends().map_err(unreachable)?;
             let call = Arc::new(call);
             self.followers.streams_to(self.target.replica_id, &call);
             let window = Arc::new(AppendWindow::new(self.link.appends()));
@@ -253,11 +249,6 @@ where
             return;
         }
         probed = true;
-    }
-    if !probed {
-        // The follower has never heard of this stream, so it would not answer its end. But openraft waits for the end of every stream.
-        call.forget();
-        return;
     }
     // If the link has broken, the stream has ended anyway.
     let _ = call.send(target, Body::AppendEnd(pb::Blank {})).await;

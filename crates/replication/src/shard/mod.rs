@@ -472,6 +472,7 @@ impl Shard {
 
     pub(crate) async fn stop(&self) {
         self.lifecycle.stop().await;
+        self.followers.end_streams();
         // A restarted group may split the same state while reads that began on this one are still running.
         self.splits.forget();
     }

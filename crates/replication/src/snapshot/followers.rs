@@ -43,6 +43,16 @@ struct Follower {
     snapshot: Option<SentSnapshot>,
 }
 
+impl Follower {
+    /// openraft waits for all answers on a stream that it no longer needs, and keeps the shard's files open meanwhile. A follower
+    /// whose disk hangs would never send them.
+    fn end_stream(&self) {
+        if let Some(entries) = self.entries.upgrade() {
+            entries.forget();
+        }
+    }
+}
+
 struct SentSnapshot {
     last_index: u64,
     /// When the transfer ended, successfully or not.
@@ -66,9 +76,17 @@ impl Followers {
         self.log.vote().map_or(0, |vote| vote.term)
     }
 
-    /// Records the stream that now sends entries to a follower.
+    /// Records the stream that now sends entries to a follower, and ends the one before it.
     pub(crate) fn streams_to(&self, follower: u64, entries: &Arc<Call>) {
-        self.followers.lock().entry(follower).or_default().entries = Arc::downgrade(entries);
+        let mut followers = self.followers.lock();
+        let follower = followers.entry(follower).or_default();
+        follower.end_stream();
+        follower.entries = Arc::downgrade(entries);
+    }
+
+    /// Ends the streams to all followers. Call this after the group has stopped.
+    pub(crate) fn end_streams(&self) {
+        self.followers.lock().values().for_each(Follower::end_stream);
     }
 
     /// Returns the index of the last entry in the snapshot that a follower is receiving or has just received.
@@ -88,9 +106,7 @@ impl Followers {
             "a follower is too slow for the log that is kept; it starts over"
         );
         metrics::counter!("cirrus_followers_left_behind_total", "shard" => self.shard_id.to_string()).increment(1);
-        if let Some(entries) = left.entries.upgrade() {
-            entries.forget();
-        }
+        left.end_stream();
         if let Some(snapshot) = left.snapshot {
             snapshot.given_up.notify_one();
         }
