@@ -12,7 +12,7 @@ use bytes::Bytes;
 use cirrus_proto::{Failure, Reason};
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::errors::{ClientWriteError, InitializeError, RaftError};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -187,6 +187,12 @@ impl Shard {
     fn change_failure(&self, error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Failure {
         match error {
             RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => self.elsewhere(),
+            RaftError::APIError(ClientWriteError::ChangeMembershipError(
+                ChangeMembershipError::UncommittedLeaderLog(_),
+            )) => Failure::new(
+                Reason::NoLeader,
+                format!("shard {}: its new leader has not committed an entry yet", self.id()),
+            ),
             error => Failure::new(Reason::OutcomeUnknown, format!("shard {}: membership: {error}", self.id())),
         }
     }
