@@ -35,6 +35,9 @@ pub struct ClientConfig {
     pub backoff_max: Duration,
     /// Minimum time between requests for the shard map.
     pub refresh_interval_min: Duration,
+    /// A request that finds the shard map older than this refreshes it in the background. So the client learns of new nodes while
+    /// those that it knows still answer.
+    pub refresh_interval_max: Duration,
     /// The token or the password. [`ClientConfig::with_credentials`] sets it.
     pub authorization: Authorization,
     /// Opens the connections. The default uses plain TCP, and [`ClientConfig::with_credentials`] adds TLS.
@@ -65,6 +68,7 @@ impl Default for ClientConfig {
             backoff_min: Duration::from_millis(5),
             backoff_max: Duration::from_millis(200),
             refresh_interval_min: Duration::from_millis(100),
+            refresh_interval_max: Duration::from_secs(30),
             authorization: Authorization::default(),
             connector: Connector::default(),
             clock: SystemClock::default(),

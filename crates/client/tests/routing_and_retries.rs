@@ -47,6 +47,23 @@ async fn two_nodes_for(leader: usize, config: fn(&[&FakeNode]) -> ClientConfig) 
 }
 
 #[tokio::test]
+async fn a_client_learns_of_new_nodes_although_no_leader_moves() {
+    let mut first = FakeNode::start();
+    form_cluster(&[&first], 0);
+    let config = ClientConfig { refresh_interval_max: Duration::ZERO, ..config(&[&first]) };
+    let client = Client::connect(config).await.unwrap();
+
+    let second = FakeNode::start();
+    form_cluster(&[&first, &second], 0);
+    client.put("key", "before").await.unwrap();
+    until("the client knows the new node", || client.raw().addresses().contains(&second.address)).await;
+
+    first.kill();
+    client.put("key", "after").await.unwrap();
+    assert_eq!(second.script().puts.len(), 1);
+}
+
+#[tokio::test]
 async fn the_map_from_one_endpoint_leads_straight_to_the_leader() {
     let (first, second) = (FakeNode::start(), FakeNode::start());
     form_cluster(&[&first, &second], 1);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use cirrus_client::Client;
 
 use crate::checker::assert_linearizable;
 use crate::cluster::TestCluster;
@@ -14,6 +15,7 @@ use crate::workload::{Access, COUNTER_LIBRARY, Mix, Running, Workload};
 
 /// The running clients.
 pub struct SteadyLoad {
+    client: Client,
     keys: Vec<String>,
     running: Running,
     /// The 99th percentile of the latency before the first change.
@@ -30,9 +32,14 @@ impl SteadyLoad {
         let pause = Duration::from_millis(std::env::var("CIRRUS_TEST_PAUSE_MS").map_or(Ok(150), |text| text.parse())?);
         let running =
             Workload { clients: size(16, 64), keys: keys.clone(), mix: Mix { lease_get: 3, ..Mix::ALL }, pause }
-                .start(Access::Client(client));
+                .start(Access::Client(client.clone()));
         running.wait_for_operations(size(100, 1000)).await?;
-        Ok(SteadyLoad { keys, quiet_p99: p99(&running.recorder().history()), running })
+        Ok(SteadyLoad { client, keys, quiet_p99: p99(&running.recorder().history()), running })
+    }
+
+    /// Makes the clients learn of new nodes now. By themselves, they may take `ClientConfig::refresh_interval_max`.
+    pub async fn discover_nodes(&self) -> Result<()> {
+        Ok(self.client.raw().refresh().await?)
     }
 
     /// Waits until every client has made some more operations, on average.

@@ -46,6 +46,7 @@ async fn from_one_node_to_five_and_back_to_three_with_kills_in_between() -> Test
             })
             .await?;
         }
+        load.discover_nodes().await?;
         crash(&mut cluster, &load, killed).await?;
         wait_even(&cluster).await?;
     }

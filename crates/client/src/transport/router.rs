@@ -17,7 +17,7 @@ use cirrus_proto::{ShardMap, routing};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use http::HeaderValue;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::time::{Instant, timeout};
 
 use crate::transport::attempt::{attempt, deadline_header};
@@ -42,11 +42,12 @@ pub(crate) struct Router {
     next: AtomicUsize,
     /// Whether a refresh is running or scheduled.
     refreshing: AtomicBool,
-    refreshed: Mutex<Option<Instant>>,
 }
 
 struct Table {
     map: Option<ShardMap>,
+    /// When the last refresh ended, with or without success.
+    refreshed: Option<Instant>,
     /// The leader of each shard, beginning with the catalog.
     leaders: Vec<Option<Arc<Node>>>,
     /// The shards whose leaders were changed by a hint since the last refresh.
@@ -101,6 +102,7 @@ impl Router {
         }
         let mut table = Table {
             map: None,
+            refreshed: None,
             hinted: BTreeSet::new(),
             leaders: Vec::new(),
             nodes: BTreeMap::new(),
@@ -122,7 +124,6 @@ impl Router {
             table: RwLock::new(table),
             next: AtomicUsize::new(0),
             refreshing: AtomicBool::new(false),
-            refreshed: Mutex::new(None),
         })
     }
 
@@ -130,6 +131,9 @@ impl Router {
     pub(crate) fn choose(self: &Arc<Self>, route: Route<'_>, avoid: Option<&Arc<Node>>) -> Arc<Node> {
         let avoided = |node: &Arc<Node>| avoid.is_some_and(|avoid| Arc::ptr_eq(avoid, node));
         let table = self.table.read();
+        if table.refreshed.is_some_and(|refreshed| refreshed.elapsed() >= self.config.refresh_interval_max) {
+            self.refresh_soon();
+        }
         match table.leader(route) {
             Some(leader) if !avoided(leader) && !leader.is_suspect() => return Arc::clone(leader),
             None if route == Route::Any => {}
@@ -197,7 +201,7 @@ impl Router {
         }
         let router = Arc::clone(self);
         tokio::spawn(async move {
-            let due = router.refreshed.lock().map(|last| last + router.config.refresh_interval_min);
+            let due = router.table.read().refreshed.map(|last| last + router.config.refresh_interval_min);
             if let Some(due) = due {
                 tokio::time::sleep_until(due).await;
             }
@@ -271,7 +275,7 @@ impl Router {
                 None => break,
             }
         }
-        *self.refreshed.lock() = Some(Instant::now());
+        self.table.write().refreshed = Some(Instant::now());
         match problem {
             Some(problem) if answers.is_empty() => Err(problem),
             _ => {
