@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_proto::internal::v1::{self as pb, command, execute_request, node_client};
-use cirrus_proto::v1::ReadConsistency;
+use cirrus_proto::v1::{AddNodeRequest, ReadConsistency};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::loose_node::LooseNode;
 use cirrus_tests::outcome::TestResult;
@@ -112,6 +112,8 @@ async fn a_replaced_node_stays_out_with_its_data_and_without() -> TestResult {
     .await?;
     assert_eq!(cirrus.run(&["status", "--check"]).await?.code, 1);
     assert!(cirrus.succeeds(&["status"]).await?.contains("`cirrus cluster replace 3 --with NEW`"));
+    // A new machine may take over the dead node's address, but not its id.
+    assert_eq!(cirrus.json(&["cluster", "add", &cluster.endpoint(3)?, "--dry-run"]).await?["node_id"], 4);
     cluster.add_node(4, &[]).await?;
     let added = cluster.change(&["add", &cluster.endpoint(4)?]).await?;
     assert!(added.contains("may not have its share of the data: node 3 is down"), "{added}");
@@ -192,6 +194,16 @@ async fn the_printed_command_line_starts_a_node_that_gets_its_zones_share() -> T
     command.args(words).current_dir(spare.directory()?);
     let _node = LooseNode::start_command(spare.directory()?, "added", command)?;
 
+    // While the node joins, it is first expected, then registered, and then linked. It has the same id all the time.
+    let client = cluster.client(true).await?;
+    let again = AddNodeRequest { address: address.clone(), zone: "b".to_owned(), dry_run: true };
+    eventually("the node has joined", async || {
+        let added = client.admin().add_node(again.clone()).await?;
+        assert_eq!(added.node_id, 4);
+        ensure!(added.join.contains(&address));
+        Ok(())
+    })
+    .await?;
     assert!(cluster.change(&["add", &address, "--zone", "b"]).await?.contains("Node 4 is active"));
     eventually("the new zone has a replica of every shard", async || {
         let node = &cirrus.json(&["status"]).await?["nodes"][3];

@@ -8,6 +8,7 @@ use cirrus_proto::v1::{
     SplitShardsResponse,
 };
 use cirrus_proto::{Failure, Reason};
+use cirrus_replication::Node;
 use tokio::time::Instant;
 
 use super::Placement;
@@ -27,11 +28,20 @@ impl Placement {
         check_address(&address).map_err(|problem| Failure::invalid_field("address", problem))?;
         check_zone(&zone).map_err(|problem| Failure::invalid_field("zone", problem))?;
         self.cluster.check_accepts_nodes().map_err(|failure| Failure { reason: Reason::ChangeRefused, ..failure })?;
-        let members = self.cluster.members();
+
+        let absent_ids = self.surveyor.absent_from(&address).await;
+        let cluster = self.cluster.clone();
         self.editor
             .change_layout(dry_run, deadline, move |draft| {
-                let runs = |id: &u64| draft.observed.nodes.get(id).is_some_and(|facts| facts.silent_for.is_none());
-                let running: Vec<_> = members.values().filter(|node| runs(&node.node_id)).collect();
+                // The expected node may join at any moment, which ends its reservation. So the members must be newer than the draft.
+                let mut running: Vec<Node> = cluster.members().into_values().collect();
+                running.retain(|node| {
+                    let facts = draft.observed.nodes.get(&node.node_id);
+                    let is_linked = facts.is_some_and(|facts| facts.silent_for.is_none());
+                    let is_present = node.address == address && !absent_ids.contains(&node.node_id);
+                    (is_linked || is_present) && !draft.layout.removed_node_ids.contains(&node.node_id)
+                });
+
                 let join = running.iter().map(|node| node.address.clone()).collect();
                 let node_id = match running.iter().find(|node| node.address == address) {
                     Some(node) => node.node_id,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use cirrus_proto::internal::v1::GreetRequest;
 use cirrus_proto::v1::{GetMetricsRequest, GetMetricsResponse, NodeStatus, ShardStatus, StatusResponse, StatusScope};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
 use cirrus_replication::Replication;
@@ -110,6 +111,25 @@ impl Surveyor {
         let others = join_all(asked).await.into_iter().flatten().collect();
         let first_shard_count = self.cluster.info().map_or(0, |membership| membership.first_shard_count);
         Survey { own: self.status.detailed_status(), first_shard_count, others }
+    }
+
+    /// Returns the ids of the members that are registered with this address, and do not answer there.
+    ///
+    /// A survey cannot tell them from a node that has just joined, since nobody has a link to that one yet.
+    pub(crate) async fn absent_from(&self, address: &str) -> Vec<u64> {
+        let members = self.cluster.members().into_values();
+        let mut node_ids: Vec<u64> = members.filter(|node| node.address == address).map(|node| node.node_id).collect();
+        if node_ids.is_empty() {
+            return node_ids;
+        }
+
+        let request = GreetRequest { from: Some(self.replication.greeting()), ..GreetRequest::default() };
+        if let Ok(answer) = self.peers.greet(address, request, ANSWER_TIMEOUT).await
+            && let Some(present) = answer.from.and_then(|greeting| greeting.node)
+        {
+            node_ids.retain(|node_id| *node_id != present.node_id);
+        }
+        node_ids
     }
 
     /// Returns the id of each other node, and its metrics if it answers.
