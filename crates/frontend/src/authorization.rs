@@ -50,7 +50,8 @@ pub(crate) struct Authorizer {
 
 impl Authorizer {
     pub(crate) fn new(cluster: &Arc<ClusterView>, evaluators: &Arc<Evaluators>, security: &Security) -> Authorizer {
-        let (records, state) = (security.records().clone(), security.state().clone());
+        let records = security.records().clone();
+        let state = security.state().clone();
         Authorizer { cluster: cluster.clone(), evaluators: evaluators.clone(), records, state }
     }
 
@@ -66,7 +67,8 @@ impl Authorizer {
         need: Need,
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let (rights, resource) = (self.rights(), Resource::Request(method));
+            let rights = self.rights();
+            let resource = Resource::Request(method);
             let quietly = |action| rights.check_quietly(&rights.policy(), caller, |check| check(action, resource));
             let looked = |action: Action| self.note(AuditLevel::Reads, caller, action.name(), resource);
             match need {

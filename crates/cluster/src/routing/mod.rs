@@ -176,7 +176,7 @@ impl Router {
                 Ok(executed) => return Ok(executed),
                 Err(failure) if failure.shard_count_after_split().is_some() && may_forward => {
                     let first = slots_of_command(&command).next();
-                    shard_id = Box::pin(self.follow_split(shard_id, first, failure, deadline)).await?;
+                    shard_id = self.follow_split(shard_id, first, failure, deadline).await?;
                 }
                 Err(failure) => self.pause_before_retry(shard_id, failure, deadline, may_forward).await?,
             }
@@ -296,7 +296,7 @@ impl Router {
                     return self.read_in_transaction(shard_id, query, failure, deadline, may_forward).await;
                 }
                 Err(failure) if failure.shard_count_after_split().is_some() && may_forward => {
-                    shard_id = Box::pin(self.follow_split(shard_id, slots_of_query(query), failure, deadline)).await?;
+                    shard_id = self.follow_split(shard_id, slots_of_query(query), failure, deadline).await?;
                 }
                 Err(failure) => self.pause_before_retry(shard_id, failure, deadline, may_forward).await?,
             }

@@ -10,6 +10,7 @@ use cirrus_engine::{describe, sessions, slots_of_command};
 use cirrus_proto::internal::v1::{Command, StoredLayout};
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason, ShardMap, feature_level, routing};
+use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
@@ -124,22 +125,24 @@ impl Router {
 
     /// After a split has made `shard_id` refuse a request for `slots`: returns the shard that has them now. Returns the failure if the map
     /// has no single such shard in time.
-    pub(crate) async fn follow_split(
+    pub(crate) fn follow_split(
         &self,
         shard_id: u32,
         slots: Option<SlotRange>,
         failure: Failure,
         deadline: Instant,
-    ) -> Result<u32, Failure> {
-        let gives_up = deadline.min(Instant::now() + CATALOG_WAIT);
-        while !self.learn_split(&failure) && Instant::now() < gives_up {
-            tokio::time::sleep(CATALOG_POLL).await;
-        }
-        metrics::counter!("cirrus_requests_rerouted_total").increment(1);
-        let Some(slots) = slots else { return Err(failure) };
-        let (next, has) = self.shard_map()?.find(slots.first);
-        // Slots only ever move to higher ids, so a request cannot go round in circles.
-        if next > shard_id && has.covers(slots) { Ok(next) } else { Err(failure) }
+    ) -> BoxFuture<'_, Result<u32, Failure>> {
+        Box::pin(async move {
+            let gives_up = deadline.min(Instant::now() + CATALOG_WAIT);
+            while !self.learn_split(&failure) && Instant::now() < gives_up {
+                tokio::time::sleep(CATALOG_POLL).await;
+            }
+            metrics::counter!("cirrus_requests_rerouted_total").increment(1);
+            let Some(slots) = slots else { return Err(failure) };
+            let (next, has) = self.shard_map()?.find(slots.first);
+            // Slots only ever move to higher ids, so a request cannot go round in circles.
+            if next > shard_id && has.covers(slots) { Ok(next) } else { Err(failure) }
+        })
     }
 
     /// Whether a request that was based on `map` has failed because of a split, and should be repeated with the newer map.
