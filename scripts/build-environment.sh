@@ -161,6 +161,12 @@ await_rocksdb() {
     rocksdb_job=
 }
 
+# Like use_any_rocksdb, but returns only when the library is there.
+require_any_rocksdb() {
+    use_any_rocksdb
+    await_rocksdb >&2
+}
+
 # Builds a program. $1 is its name, and the other arguments are options for cargo, which must select packages.
 build_program() {
     local name=$1
