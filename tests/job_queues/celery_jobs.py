@@ -6,6 +6,12 @@ Usage: celery_jobs.py HOST:PORT (enqueue NUMBER | work)
 import os
 import sys
 
+# Celery would import these modules after the fork, and so once in each process.
+import celery.app.amqp
+import celery.apps.worker
+import celery.backends.base
+import celery.worker.consumer
+import kombu.transport.redis
 from celery import Celery
 
 import pacing

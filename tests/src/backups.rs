@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::placement::set;
-use crate::wait::eventually;
+use crate::wait::eventually_with_backoff;
 
 /// Returns a time after all acknowledged changes, and before all later ones, in Unix milliseconds.
 pub async fn moment() -> Result<u64> {
@@ -23,7 +23,7 @@ pub async fn moment() -> Result<u64> {
 /// Waits until the archive has all acknowledged changes, and its file END says so.
 pub async fn wait_archived(cluster: &TestCluster) -> Result<()> {
     let now_ms = moment().await?;
-    eventually("the archive reaches the present", async || {
+    eventually_with_backoff("the archive reaches the present", async || {
         let run = cluster.command_line().run(&["backup", "list", "-o", "json"]).await?;
         let listed: Value = serde_json::from_str(&run.output).context(run.errors)?;
         ensure!(listed["until_ms"].as_u64() > Some(now_ms), "{listed}");

@@ -241,7 +241,7 @@ impl TestCluster {
             .stderr(log);
         command.args(["--shards", &self.options.shards.to_string()]);
         command.args(["--expect", &everyone.len().to_string(), "--join", &everyone.join(",")]);
-        command.envs(self.options.timeouts.of_nodes()?.iter().copied()).envs(self.options.environment.clone());
+        command.envs(self.options.timeouts.of_nodes()?).envs(self.options.environment.clone());
         command
             .env("CIRRUS_MEMCACHED_LISTEN", node.memcached.to_string())
             .env("CIRRUS_REDIS_LISTEN", node.redis.to_string());

@@ -12,14 +12,16 @@ use tokio::task::JoinSet;
 use crate::http::exchange;
 use crate::python;
 
-/// Serves until its standard input ends, which happens when the test ends.
+/// Serves until its standard input ends, which happens when the test ends. Moto's own server would search all its services for
+/// each request.
 const SERVER: &str = "
-import logging, sys
-from moto.server import ThreadedMotoServer
+import logging, sys, threading
+from moto.moto_server.werkzeug_app import create_backend_app
+from werkzeug.serving import make_server
 logging.disable()
-server = ThreadedMotoServer('127.0.0.1', 0, verbose=False)
-server.start()
-print(server.get_host_and_port()[1], flush=True)
+server = make_server('127.0.0.1', 0, create_backend_app('s3'), threaded=True)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+print(server.server_address[1], flush=True)
 sys.stdin.read()
 ";
 
@@ -36,6 +38,7 @@ impl ObjectStore {
     /// Starts the server.
     pub async fn start() -> Result<ObjectStore> {
         let mut command = Command::new(python::with_s3().await?);
+        python::keep_bytecode(&mut command);
         let mut server =
             command.args(["-c", SERVER]).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
         let port = BufReader::new(server.stdout.take().context("a pipe")?).lines().next_line().await?;

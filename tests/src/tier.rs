@@ -5,9 +5,14 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-/// Returns `full` if `CIRRUS_TEST_FULL` is set, as `./scripts/test --all` does, and otherwise `quick`. Both must reach the same assertions.
+/// Whether `CIRRUS_TEST_FULL` is set, as `./scripts/test --all` does.
+pub fn is_full() -> bool {
+    std::env::var_os("CIRRUS_TEST_FULL").is_some()
+}
+
+/// Returns the size of a load in this tier. Both sizes must reach the same assertions.
 pub fn size<T>(quick: T, full: T) -> T {
-    if std::env::var_os("CIRRUS_TEST_FULL").is_some() { full } else { quick }
+    if is_full() { full } else { quick }
 }
 
 /// Returns a generator that depends only on `CIRRUS_TEST_SEED` and on `part`, which tells the generators of one test apart.

@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 
 use super::{Node, TestCluster, cirrus_binary};
 use crate::command_line::CommandLine;
-use crate::wait::eventually;
+use crate::wait::eventually_with_backoff;
 
 impl TestCluster {
     /// Starts a further node, and waits until it is ready.
@@ -19,7 +19,7 @@ impl TestCluster {
 
     /// Runs `cirrus cluster …` until the cluster accepts it, and returns the output. A node that has just returned may cause a refusal.
     pub async fn change(&self, arguments: &[&str]) -> Result<String> {
-        eventually("the change is made", async || {
+        eventually_with_backoff("the change is made", async || {
             let run = self.command_line().run(&[&["cluster"], arguments].concat()).await?;
             ensure!(run.code == 0, "{run:?}");
             Ok(run.output)

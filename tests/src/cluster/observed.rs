@@ -9,7 +9,7 @@ use super::TestCluster;
 use crate::http::{HttpAnswer, curl, http_get, http_post, metric_sum};
 use crate::replicas::verify_identical;
 use crate::shards::{shard_of, shard_status};
-use crate::wait::{PATIENCE, eventually};
+use crate::wait::{PATIENCE, eventually, eventually_with_backoff};
 
 impl TestCluster {
     /// Checks that all nodes have identical replicas of these shards, or of all if the list is empty.
@@ -181,7 +181,7 @@ impl TestCluster {
         let nodes = self.node_ids();
         for shard_id in 0..=self.options.shards {
             let preferred = nodes[shard_id as usize % nodes.len()];
-            eventually(&format!("node {preferred} leads shard {shard_id}"), async || {
+            eventually_with_backoff(&format!("node {preferred} leads shard {shard_id}"), async || {
                 let leader = self.leader_of_shard(shard_id).await?;
                 ensure!(leader == preferred, "node {leader} leads it");
                 Ok(())

@@ -5,6 +5,8 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use cirrus_client::ClientConfig;
 
+use crate::tier;
+
 /// The test group in `.config/nextest.toml` of which only few tests run at the same time.
 const FAILOVER_GROUP: &str = "failover";
 
@@ -20,17 +22,22 @@ pub enum Timeouts {
 
 impl Timeouts {
     /// Returns the environment variables for a node.
-    pub(super) fn of_nodes(self) -> Result<&'static [(&'static str, &'static str)]> {
+    pub(super) fn of_nodes(self) -> Result<Vec<(&'static str, &'static str)>> {
         if self == Timeouts::Patient {
-            return Ok(&[
+            let mut variables = vec![
                 ("CIRRUS_REPLICATION_HEARTBEAT_MS", "200"),
                 ("CIRRUS_REPLICATION_ELECTION_MIN_MS", "1200"),
                 ("CIRRUS_REPLICATION_ELECTION_MAX_MS", "1600"),
-            ]);
+            ];
+            // A node that polls for work takes processor time from other tests. Those with the timeouts of production still poll.
+            if !tier::is_full() {
+                variables.push(("CIRRUS_IDLE_POLL_US", "0"));
+            }
+            return Ok(variables);
         }
         let is_in_group = std::env::var("NEXTEST_TEST_GROUP").ok().is_none_or(|group| group == FAILOVER_GROUP);
         ensure!(is_in_group, "add this test to the group `{FAILOVER_GROUP}` in .config/nextest.toml");
-        Ok(&[])
+        Ok(Vec::new())
     }
 
     /// Sets a client's timeouts.

@@ -9,7 +9,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
 use crate::cluster::cirrus_binary;
-use crate::wait::{PATIENCE, eventually};
+use crate::wait::{PATIENCE, eventually_with_backoff};
 
 /// The output and exit code of a `cirrus` run.
 #[derive(Debug)]
@@ -89,7 +89,7 @@ impl CommandLine {
 
     /// Waits until all nodes have the current key ring and have destroyed their old keys. Returns the sorted ids of their cluster keys.
     pub async fn current_keys(&self) -> Result<Vec<String>> {
-        eventually("all key rings are current", async || {
+        eventually_with_backoff("all key rings are current", async || {
             let run = self.run(&["key", "status", "-o", "json"]).await?;
             ensure!(run.code == 0, "{run:?}");
             let status: Value = serde_json::from_str(&run.output)?;

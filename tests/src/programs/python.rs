@@ -24,9 +24,15 @@ const ORM_PACKAGES: [&str; 4] =
 const QUEUE_PACKAGES: [&str; 6] =
     ["packaging==25.0", "rq==3.1.0", "celery==5.7.0", "kombu==5.7.0", "redis==8.2.1", "hiredis==3.5.0"];
 
+/// Lets Python keep the modules that it compiles. Many containers forbid that, so that each process would compile its packages again.
+pub fn keep_bytecode(command: &mut Command) {
+    command.env_remove("PYTHONDONTWRITEBYTECODE");
+}
+
 /// Runs a command, and returns its output. If the command fails, the error contains the output.
 pub async fn run(command: &mut Command, within: Duration) -> Result<String> {
     let name = format!("{:?}", command.as_std());
+    keep_bytecode(command);
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn();
     let ended = child.with_context(|| format!("{name} does not start"))?.wait_with_output();
     let output =
@@ -108,6 +114,13 @@ async fn lock(name: &str) -> Result<File> {
     Ok(tokio::task::spawn_blocking(move || file.lock().map(|()| file)).await??)
 }
 
+/// Whether the system has a pip that can install into other environments.
+async fn has_recent_pip() -> bool {
+    let mut ask = Command::new("python3");
+    ask.args(["-c", "import pip, sys; sys.exit(int(pip.__version__.split('.')[0]) < 23)"]);
+    run(&mut ask, PATIENCE).await.is_ok()
+}
+
 /// Creates a virtual environment, and returns its Python interpreter. An existing environment with the same `stamp` is reused.
 async fn environment(name: &str, install: &[&str], stamp: &str) -> Result<PathBuf> {
     let environment = profile_directory()?.join(name);
@@ -116,15 +129,22 @@ async fn environment(name: &str, install: &[&str], stamp: &str) -> Result<PathBu
     if std::fs::read_to_string(&installed).is_ok_and(|installed| installed == stamp) {
         return Ok(python);
     }
+
+    // Installing pip into an environment takes seconds of processor time.
+    let needs_own_pip = !install.is_empty() && !has_recent_pip().await;
     let mut venv = Command::new("python3");
-    venv.args(["-m", "venv", "--clear"]).args(install.is_empty().then_some("--without-pip")).arg(&environment);
+    venv.args(["-m", "venv", "--clear"]).args((!needs_own_pip).then_some("--without-pip")).arg(&environment);
     run(&mut venv, PATIENCE)
         .await
         .context("this test needs python3 with its venv module (Debian: python3, python3-venv)")?;
     if !install.is_empty() {
+        let mut pip = Command::new(if needs_own_pip { python.as_path() } else { Path::new("python3") });
+        pip.args(["-m", "pip"]);
+        if !needs_own_pip {
+            pip.arg("--python").arg(&python);
+        }
         // Python compiles the few modules that a test uses when it imports them.
-        let mut pip = Command::new(&python);
-        pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile"]).args(install);
+        pip.args(["install", "--quiet", "--disable-pip-version-check", "--no-compile"]).args(install);
         run(&mut pip, 2 * PATIENCE).await?;
     }
     std::fs::write(installed, stamp)?;

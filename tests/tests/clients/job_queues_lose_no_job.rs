@@ -46,7 +46,7 @@ async fn install_node_modules() -> Result<()> {
     // npm writes the first file last, so it is also missing after an installation that was interrupted.
     if modified("node_modules/.package-lock.json") < modified("package-lock.json") {
         let mut npm = Command::new("npm");
-        npm.args(["ci", "--ignore-scripts", "--prefer-offline"]).current_dir(PROGRAMS);
+        npm.args(["ci", "--ignore-scripts", "--prefer-offline", "--no-audit"]).current_dir(PROGRAMS);
         python::run(&mut npm, 2 * PATIENCE).await.context("this test needs Node.js and npm")?;
     }
     Ok(())
@@ -60,6 +60,7 @@ async fn runs_every_acknowledged_job(interpreter: &Path, program: &str, jobs: us
     let address = cluster.redis_address(leader % 3 + 1)?.to_string();
     let command = |arguments: &[&str]| {
         let mut command = Command::new(interpreter);
+        python::keep_bytecode(&mut command);
         command.arg(Path::new(PROGRAMS).join(program)).arg(&address).args(arguments);
         command
     };

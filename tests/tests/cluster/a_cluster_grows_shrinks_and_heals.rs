@@ -10,7 +10,7 @@ use cirrus_tests::placement::{check_even, set};
 use cirrus_tests::replicas::verify;
 use cirrus_tests::steady_load::SteadyLoad;
 use cirrus_tests::tier::size;
-use cirrus_tests::wait::eventually;
+use cirrus_tests::wait::{eventually, eventually_with_backoff};
 
 use super::operators_see_what_is_wrong::wait_for_warning;
 
@@ -18,7 +18,8 @@ use super::operators_see_what_is_wrong::wait_for_warning;
 async fn wait_even(cluster: &TestCluster) -> Result<()> {
     let client = cluster.client(true).await?;
     let status =
-        eventually("replicas and leaders are even", async || check_even(&client, &cluster.awake()).await).await?;
+        eventually_with_backoff("replicas and leaders are even", async || check_even(&client, &cluster.awake()).await)
+            .await?;
     let shares = Vec::from_iter(status.nodes.iter().map(|node| (node.replicas, node.leaders, node.state_bytes)));
     eprintln!("each node's replicas, leaders and bytes: {shares:?}");
     Ok(())
@@ -56,7 +57,7 @@ async fn from_one_node_to_five_and_back_to_three_with_kills_in_between() -> Test
     assert!(cluster.change(&["drain", "1"]).await?.contains("safe to stop"));
     // A drained node has deleted its data, and still serves every request.
     let shards = cluster.data_directory(1)?.join("shards");
-    eventually("only the catalog is left", async || {
+    eventually_with_backoff("only the catalog is left", async || {
         let (left, log) = (std::fs::read_dir(&shards)?.collect::<Vec<_>>(), cluster.log_of(1)?);
         let removals: Vec<&str> = log.lines().filter(|line| line.contains("a replica")).collect();
         ensure!(left.len() == 1, "{left:?} after {removals:#?}");
@@ -205,7 +206,7 @@ async fn the_printed_command_line_starts_a_node_that_gets_its_zones_share() -> T
     })
     .await?;
     assert!(cluster.change(&["add", &address, "--zone", "b"]).await?.contains("Node 4 is active"));
-    eventually("the new zone has a replica of every shard", async || {
+    eventually_with_backoff("the new zone has a replica of every shard", async || {
         let node = &cirrus.json(&["status"]).await?["nodes"][3];
         ensure!(node["zone"] == "b" && node["replicas"] == 2, "{node}");
         Ok(())

@@ -73,8 +73,9 @@ async fn bring_back_yesterdays_copy(stop: impl AsyncFnOnce(&mut TestCluster) -> 
     let yesterday = data.with_extension("yesterday");
     copy(&data, &yesterday)?;
     cluster.restart(3).await?;
+    let writer = cluster.node(1)?;
     for nth in 0..200 {
-        cluster.node(1)?.put(&format!("key{nth}"), "value").await?;
+        writer.put(&format!("key{nth}"), "value").await?;
     }
     // Waits until node 3 has reported the end of its log to the others, which happens once a second. Without this report, they could not
     // notice the old copy.
@@ -104,8 +105,9 @@ async fn bring_back_yesterdays_copy(stop: impl AsyncFnOnce(&mut TestCluster) -> 
     cluster.wipe(3)?;
     cluster.start_again(3)?;
     cluster.wait_ready().await?;
+    let reader = cluster.node(1)?;
     for nth in 0..200 {
-        assert!(cluster.node(1)?.value(&format!("key{nth}")).await?.is_some(), "write {nth} is lost");
+        assert!(reader.value(&format!("key{nth}")).await?.is_some(), "write {nth} is lost");
     }
     cluster.identical_replicas(vec![]).await?;
     Ok(())

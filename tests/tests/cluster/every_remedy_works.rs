@@ -7,7 +7,7 @@ use cirrus_proto::Reason;
 use cirrus_proto::v1::{PutRequest, ReadConsistency};
 use cirrus_tests::cluster::{ClusterOptions, Fault, TestCluster};
 use cirrus_tests::outcome::TestResult;
-use cirrus_tests::wait::eventually;
+use cirrus_tests::wait::{eventually, eventually_with_backoff};
 
 use super::a_node_starts_only_on_its_own_data::copy;
 use super::operators_see_what_is_wrong::wait_for_warning;
@@ -67,7 +67,7 @@ async fn break_disk(cluster: &mut TestCluster, fault: Fault, probe: &str) -> Res
     let (client, node_id) = (cluster.client(true).await?, cluster.leader_of_shard(1).await?);
     cluster.set_fault(node_id, fault, true)?;
     client.put("key", "written meanwhile").await?;
-    eventually("the probe fails, and the status names the node", async || {
+    eventually_with_backoff("the probe fails, and the status names the node", async || {
         ensure!(cluster.http_get(node_id, probe).await?.0 == 503);
         let status = cluster.command_line().succeeds(&["status"]).await?;
         ensure!(

@@ -9,7 +9,7 @@ use cirrus_tests::command_line::{finish, provided_by};
 use cirrus_tests::http::http_get;
 use cirrus_tests::loose_node::LooseNode;
 use cirrus_tests::outcome::TestResult;
-use cirrus_tests::wait::eventually;
+use cirrus_tests::wait::{eventually, eventually_with_backoff};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
@@ -124,7 +124,7 @@ async fn prometheus_accepts_the_metrics_the_dashboard_and_the_alerts() -> TestRe
         .split(|letter: char| !letter.is_alphanumeric() && letter != '_')
         .filter(|word| word.starts_with("cirrus_"));
     for query in panels.chain(metrics) {
-        eventually(&format!("{query} has data"), async || {
+        eventually_with_backoff(&format!("{query} has data"), async || {
             ensure!(promtool(&["query", "instant", &format!("http://{address}"), query], "").await?.contains("=>"));
             Ok(())
         })
@@ -132,7 +132,7 @@ async fn prometheus_accepts_the_metrics_the_dashboard_and_the_alerts() -> TestRe
     }
     for (node_id, alert) in [(2, "CirrusReplicaMissing"), (3, "CirrusShardWithoutLeader")] {
         cluster.kill9(node_id).await?;
-        eventually(&format!("{alert} is pending"), async || {
+        eventually_with_backoff(&format!("{alert} is pending"), async || {
             let (_, alerts) = http_get(address, "/api/v1/alerts").await?;
             ensure!(alerts.contains(alert) && alerts.contains("CirrusNodeDown"), "{alerts}");
             Ok(())

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::{Batch, Client};
@@ -17,6 +18,7 @@ use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::{check_even, check_split, scanned_keys, set};
 use cirrus_tests::sql::{database, execute_request, single_integer, statement};
 use cirrus_tests::steady_load::SteadyLoad;
+use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
 use futures::future::try_join_all;
 
@@ -230,7 +232,9 @@ async fn a_large_shard_and_a_busy_one_split_by_themselves_but_not_for_one_hash_t
     };
     let tag = keys_in(3).next().context("a tag")?;
     for key in keys_in(1).take(40).flat_map(|key| [format!("{{{tag}}}{key}"), key]) {
-        client.put(key, Vec::from_iter(std::iter::repeat_with(rand::random::<u8>).take(32 << 10))).await?;
+        let mut value = vec![0_u8; 32 << 10];
+        rand::fill(value.as_mut_slice());
+        client.put(key, value).await?;
     }
     client
         .admin()
@@ -238,11 +242,16 @@ async fn a_large_shard_and_a_busy_one_split_by_themselves_but_not_for_one_hash_t
         .await?;
     set(&client, "split_mib", 1).await?;
     set(&client, "split_busy_percent", 1).await?;
-    let mut busy = keys_in(2);
+    // A shard counts as busy only if both of its halves are, so the keys alternate between them.
+    let is_lower = |key: &String| SlotRange::at_founding(1, 2).has_key(key.as_bytes());
+    let upper_keys = keys_in(2).filter(|key| !is_lower(key));
+    let mut busy = keys_in(2).filter(is_lower).zip(upper_keys).flat_map(|(lower, upper)| [lower, upper]);
     eventually("two shards have split", async || {
         for key in busy.by_ref().take(8) {
             client.raw().send(call_request("work.spin", &key, &[])).await?;
         }
+        // With this pause, the calls still take several times the 1 % that counts as busy.
+        tokio::time::sleep(Duration::from_millis(size(500, 0))).await;
         check_split(&client, 5).await
     })
     .await?;

@@ -10,7 +10,7 @@ use cirrus_tests::placement::check_replicated;
 use cirrus_tests::replicas::verify;
 use cirrus_tests::sql::{database, execute_request, integer, statement};
 use cirrus_tests::tier::{seeded, size};
-use cirrus_tests::wait::eventually;
+use cirrus_tests::wait::{eventually, eventually_with_backoff};
 use cirrus_tests::writers::Writers;
 use rand::Rng as _;
 
@@ -88,7 +88,8 @@ async fn from_3_nodes_into_5_with_more_shards() -> TestResult {
     assert_eq!(new.command_line().succeeds(&["proc", "call", "above.sum", "--key", "any"]).await?, "5\n");
     assert!(new.command_line().fails(&["restore", &url]).await?.contains("this cluster has keys"));
     assert!(new.command_line().fails(&["backup", "create", &url]).await?.contains("has the backups of cluster"));
-    eventually("the replicas have spread", async || check_replicated(&client, &[1, 2, 3, 4, 5]).await).await?;
+    eventually_with_backoff("the replicas have spread", async || check_replicated(&client, &[1, 2, 3, 4, 5]).await)
+        .await?;
     assert_eq!(verify(&client, vec![]).await?.len(), size(6, 17));
     new.command_line().succeeds(&["cluster", "verify"]).await?;
     Ok(())

@@ -15,6 +15,7 @@ use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::check_split;
 use cirrus_tests::sql::database;
+use cirrus_tests::tier::size;
 use cirrus_tests::wait::{PATIENCE, eventually};
 use cirrus_tests::writers::Writers;
 use prost::Message as _;
@@ -72,11 +73,11 @@ async fn while_leaders_are_killed_and_shards_split() -> TestResult {
         watchers.push(tokio::spawn(async move { read(&mut changes, &mut BTreeMap::new(), || *total.borrow()).await }));
     }
     let writers = count(&client);
-    writers.kill_leaders(&mut cluster, &[1, 2], 100).await?;
+    writers.kill_leaders(&mut cluster, &[1, 2], size(40, 100)).await?;
     cluster.command_line().json(&["cluster", "split", "--to", "4", "--no-wait"]).await?;
-    writers.kill_leaders(&mut cluster, &[1], 100).await?;
+    writers.kill_leaders(&mut cluster, &[1], size(40, 100)).await?;
     eventually("the shards have split", async || check_split(&client, 4).await).await?;
-    writers.kill_leaders(&mut cluster, &[4], 100).await?;
+    writers.kill_leaders(&mut cluster, &[4], size(40, 100)).await?;
     total.send_replace(writers.end().await?.count());
     for watcher in watchers {
         tokio::time::timeout(PATIENCE, watcher).await.context("changes are missing")???;

@@ -20,7 +20,7 @@ use cirrus_tests::replicas::verify_identical;
 use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::sql::{database, execute_request, integer, single_integer, statement};
 use cirrus_tests::tier::{seeded, size};
-use cirrus_tests::wait::eventually;
+use cirrus_tests::wait::{eventually, eventually_with_backoff};
 use cirrus_tests::writers::Writers;
 use rand::Rng as _;
 use rand::seq::IndexedRandom as _;
@@ -318,14 +318,14 @@ async fn a_recovery_names_the_transactions_of_which_it_loses_one_side() -> TestR
     }
     cluster.start_again(behind)?;
     let (cirrus, named) = (cluster.command_line(), lost.iter().map(u64::to_string).collect::<Vec<_>>().join(","));
-    eventually("both survivors answer", async || {
+    eventually_with_backoff("both survivors answer", async || {
         let plan = cirrus.run(&["recover"]).await?.output;
         ensure!(plan.contains(&format!("--lost {named} ")) && plan.contains("one side of a transaction"), "{plan}");
         Ok(())
     })
     .await?;
     // For a moment, the survivors still tell each other that they have heard from the lost nodes.
-    let recovered = eventually("the lost nodes count as gone", async || {
+    let recovered = eventually_with_backoff("the lost nodes count as gone", async || {
         let run = cirrus.run(&["recover", "--lost", &named, "--accept-data-loss", "-o", "json"]).await?;
         ensure!(!run.errors.contains("is running"), "{run:?}");
         Ok(run)

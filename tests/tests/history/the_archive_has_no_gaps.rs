@@ -1,5 +1,7 @@
 //! Kills of leaders, of the uploading node and of the object store lose nothing.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use cirrus_client::Client;
 use cirrus_tests::backups::{moment, wait_archived};
@@ -7,7 +9,8 @@ use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::object_store::ObjectStore;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::set;
-use cirrus_tests::wait::{PATIENCE, eventually, within};
+use cirrus_tests::tier::{self, size};
+use cirrus_tests::wait::{PATIENCE, eventually, eventually_with_backoff, within};
 use cirrus_tests::writers::Writers;
 
 use crate::cluster::a_node_starts_only_on_its_own_data::copy;
@@ -18,12 +21,19 @@ fn write(client: &Client) -> Writers {
     let client = client.clone();
     Writers::start(3, move |_, number| {
         let client = client.clone();
-        async move { Ok(client.put(format!("key{number}"), "value").await.map(drop)?) }
+        async move {
+            client.put(format!("key{number}"), "value").await?;
+            // The outages last for many seconds. A few writes in each interval of the archive are enough to show a gap.
+            if !tier::is_full() {
+                tokio::time::sleep(Duration::from_millis(60)).await;
+            }
+            Ok(())
+        }
     })
 }
 
 async fn wait_for_problem(client: &Client) -> Result<()> {
-    eventually("the nodes report the problem", async || {
+    eventually_with_backoff("the nodes report the problem", async || {
         let status = client.admin().backup_status().await?;
         ensure!(!status.targets[0].problems.is_empty(), "{status:?}");
         Ok(())
@@ -52,22 +62,22 @@ async fn on_s3_while_nodes_and_the_store_fail() -> TestResult {
     let uploading = cluster.leader_of_shard(1).await?;
     cluster.kill9(uploading).await?;
     store.set_up(false);
-    writers.wait_for(100).await?;
+    writers.wait_for(size(30, 100)).await?;
     cluster.restart(uploading).await?;
     wait_for_problem(&client).await?;
     store.set_up(true);
     set(&client, "backup_mib_per_second", 100).await?;
-    eventually("the backup is complete", async || {
+    eventually_with_backoff("the backup is complete", async || {
         ensure!(client.admin().backup_status().await?.recent.len() == 1);
         Ok(())
     })
     .await?;
-    writers.kill_leaders(&mut cluster, &[0, 2], 100).await?;
+    writers.kill_leaders(&mut cluster, &[0, 2], size(30, 100)).await?;
     store.set_up(false);
     wait_for_problem(&client).await?;
     assert!(cirrus.succeeds(&["status"]).await?.contains("cannot write backups"));
     assert!(cluster.metric(cluster.leader_of_shard(1).await?, "cirrus_archive_lag_seconds").await? > 0.0);
-    writers.kill_leaders(&mut cluster, &[1], 50).await?;
+    writers.kill_leaders(&mut cluster, &[1], size(15, 50)).await?;
     store.set_up(true);
     writers.end().await?;
     wait_archived(&cluster).await?;
@@ -103,7 +113,7 @@ async fn an_outage_that_outlasts_the_log_is_reported_and_a_new_backup_follows() 
     assert!(cirrus.fails(&["backup", "create", &url]).await?.contains("check its mount"));
     assert!(!std::path::Path::new(&url).exists(), "a missing mount must not be filled");
     std::fs::rename(&away, &url)?;
-    eventually("a new backup is made", async || {
+    eventually_with_backoff("a new backup is made", async || {
         ensure!(client.admin().backup_status().await?.recent.last().is_some_and(|backup| backup.automatic));
         Ok(())
     })
@@ -130,7 +140,7 @@ async fn the_time_before_a_pause_can_still_be_restored() -> TestResult {
             anyhow::Ok(cluster.status().await?.shards.iter().map(|shard| shard.applied_index).collect::<Vec<_>>())
         };
         let earlier = indexes().await?;
-        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
         ensure!(indexes().await? == earlier);
         Ok(())
     })

@@ -16,6 +16,7 @@ use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::node_client::{NodeClient, call_request, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::shards::keys_of_shard;
+use cirrus_tests::tier;
 use cirrus_tests::wait::eventually;
 use tonic::{Code, Status};
 
@@ -164,6 +165,9 @@ async fn be_modest(client: Client, stop: Arc<AtomicBool>) -> Result<usize> {
     while !stop.load(Ordering::Relaxed) {
         client.raw().send(call_request("modest.count", &format!("modest-{}", calls % 64), &[])).await?;
         calls += 1;
+        if !tier::is_full() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
     }
     Ok(calls)
 }

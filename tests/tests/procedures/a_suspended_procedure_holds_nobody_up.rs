@@ -12,7 +12,8 @@ use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::node_client::{NodeClient, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::shards::keys_of_shard;
-use cirrus_tests::wait::eventually;
+use cirrus_tests::tier::size;
+use cirrus_tests::wait::{eventually, eventually_with_backoff};
 use tonic::{Code, Status};
 
 /// The procedure `spin` never ends unless the key's value is "well". The procedure `hold` sleeps for 15 s, which needs a CPU limit
@@ -26,14 +27,16 @@ const LIBRARY: &str = "
     function quick(key) return 'quick' end
 ";
 
-const CONFIG: &str = "
-    [limits]
-    call_cpu_ms = 500
-    [procedures]
-    suspend_after_kills = 3
-    suspend_ms = 10000
-    suspend_max_ms = 60000
-";
+fn config(call_cpu_ms: u64, suspend_after_kills: u32) -> String {
+    format!(
+        "[limits]
+        call_cpu_ms = {call_cpu_ms}
+        [procedures]
+        suspend_after_kills = {suspend_after_kills}
+        suspend_ms = 10000
+        suspend_max_ms = 60000"
+    )
+}
 
 async fn running(node: &NodeClient) -> Result<ListRunningCallsResponse> {
     Ok(node.procedures.clone().list_running_calls(ListRunningCallsRequest {}).await?.into_inner())
@@ -58,7 +61,8 @@ async fn suspend(node: &NodeClient, key: &str) -> Result<usize> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn until_it_is_well_again_or_another_version_is_active() -> TestResult {
-    let cluster = TestCluster::start(ClusterOptions { config: CONFIG.to_owned(), ..Default::default() }).await?;
+    let cluster =
+        TestCluster::start(ClusterOptions { config: config(size(200, 500), 3), ..Default::default() }).await?;
     cluster.wait_spread().await?;
     let status = cluster.status().await?;
     let (here, there) = (&keys_of_shard(&status, 1, "k", 1)[0], &keys_of_shard(&status, 2, "k", 1)[0]);
@@ -101,7 +105,7 @@ async fn until_it_is_well_again_or_another_version_is_active() -> TestResult {
 
     // Once the procedure works again, the next call that the node lets through ends the suspension.
     node.put(here, "well").await?;
-    eventually("a call is let through", async || {
+    eventually_with_backoff("a call is let through", async || {
         let result = node.call("loops.spin", here, &[]).await?;
         ensure!(result == b"well", "{result:?}");
         Ok(())
@@ -124,7 +128,7 @@ async fn until_it_is_well_again_or_another_version_is_active() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn its_calls_do_not_wait_for_the_shard() -> TestResult {
-    let config = CONFIG.replace("call_cpu_ms = 500", "call_cpu_ms = 1600");
+    let config = config(1600, size(1, 3));
     let cluster = TestCluster::start(ClusterOptions { config, ..Default::default() }).await?;
     cluster.wait_spread().await?;
     let node = NodeClient::new(&cluster.endpoint(1)?, Duration::from_secs(20))?;

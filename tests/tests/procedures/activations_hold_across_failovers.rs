@@ -17,7 +17,6 @@ use cirrus_tests::wait::eventually;
 use tokio::task::JoinSet;
 
 const LIBRARIES: usize = 4;
-const CALLERS: usize = 8;
 const KILLS: usize = 3;
 /// Number of uploads of one library. It is below the limit on stored versions.
 const UPLOADS: u64 = 100;
@@ -139,7 +138,7 @@ async fn every_call_runs_what_was_active() -> TestResult {
     })
     .await?;
     for library in 0..LIBRARIES {
-        for _ in 0..CALLERS {
+        for _ in 0..size(4, 8) {
             let (name, key) = (format!("library{library}"), format!("key{library}"));
             let caller = call(cluster.client(true).await?, name, key, done.clone(), stop.clone());
             callers.spawn(async move { (library, caller.await) });
@@ -147,7 +146,7 @@ async fn every_call_runs_what_was_active() -> TestResult {
     }
     for kill in 1..=KILLS + 1 {
         eventually("the clients get on", async || {
-            let (count, enough) = (done.load(Ordering::SeqCst), size(2000, 10_000) * kill / (KILLS + 1));
+            let (count, enough) = (done.load(Ordering::SeqCst), size(1100, 10_000) * kill / (KILLS + 1));
             ensure!(count >= enough, "{count} requests are done");
             Ok(())
         })

@@ -8,7 +8,7 @@ use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::{check_replicated, check_split};
 use cirrus_tests::tier::size;
-use cirrus_tests::wait::eventually;
+use cirrus_tests::wait::{eventually, eventually_with_backoff};
 
 /// One call reads all databases, on a machine that other tests share.
 const CONFIG: &str = "[limits]\ncall_cpu_ms = 5000";
@@ -62,7 +62,7 @@ async fn through_kills_partitions_splits_and_moves() -> TestResult {
         bank.wait_for_transfers(size(10, 100)).await?;
         cluster.restart(killed).await?;
         recovers(&cluster, &bank).await?;
-        eventually("the split is complete", async || check_split(&client, shard_count).await).await?;
+        eventually_with_backoff("the split is complete", async || check_split(&client, shard_count).await).await?;
 
         let shard_id = cluster.shard_of(&key_of(round + 1)).await?;
         let isolated = cluster.leader_of_shard(shard_id).await?;
@@ -73,7 +73,7 @@ async fn through_kills_partitions_splits_and_moves() -> TestResult {
     }
     cluster.add_node(4, &[]).await?;
     cluster.change(&["drain", "1"]).await?;
-    eventually("the replicas have moved", async || check_replicated(&client, &[2, 3, 4]).await).await?;
+    eventually_with_backoff("the replicas have moved", async || check_replicated(&client, &[2, 3, 4]).await).await?;
     cluster.discard(1).await?;
     recovers(&cluster, &bank).await?;
     eventually("all accounts were read at once under load", async || {

@@ -74,7 +74,7 @@ async fn a_read_sent_to_it_while_it_slept_is_not_stale() -> TestResult {
 async fn pauses_under_load_keep_the_history_linearizable() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions::failover(2)).await?;
     let status = cluster.status().await?;
-    for round in 0..3 {
+    for round in 0..size(2, 3) {
         // Each round has new clients. A client changes its node after a failure, so that earlier ones might all be at the paused node.
         let keys = keys_of_shard(&status, 1, &format!("paused{round}"), 32);
         let mix = Mix { call: 0, ..Mix::ALL };

@@ -73,7 +73,7 @@ async fn clients_of_that_node_alone_know_what_became_of_each_request() -> TestRe
         clients.push(pinned(cluster.node(client % 3 + 1)?, client, ends.clone()));
     }
     let mut took = Vec::new();
-    for node_id in [1, 2, 3, 1, 2, 3] {
+    for node_id in [1, 2, 3].repeat(size(1, 2)) {
         cluster.wait_ready().await?;
         wait_for_writes(&cluster).await?;
         let told = Instant::now();
@@ -94,7 +94,7 @@ async fn clients_of_that_node_alone_know_what_became_of_each_request() -> TestRe
     }
     took.sort_unstable();
     let sum: i64 = acknowledged.values().sum();
-    eprintln!("six stops took {took:?}; {sum} requests acknowledged, {refused} refused, {} unknown", unknown.len());
+    eprintln!("the stops took {took:?}; {sum} requests acknowledged, {refused} refused, {} unknown", unknown.len());
     assert!(unknown.is_empty(), "{} requests have an unknown outcome, the first: {}", unknown.len(), unknown[0]);
     for (key, times) in acknowledged {
         let value = cluster.node(1)?.increment(&key, 0, None).await?;

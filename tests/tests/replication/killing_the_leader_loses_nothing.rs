@@ -11,8 +11,6 @@ use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::tier::size;
 use cirrus_tests::workload::{Access, Mix, Workload};
 
-const ROUNDS: usize = 3;
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_resume_and_nothing_acknowledged_is_lost() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions::failover(2)).await?;
@@ -20,7 +18,7 @@ async fn writes_resume_and_nothing_acknowledged_is_lost() -> TestResult {
     let mut keys = keys_of_shard(&status, 1, "one", size(16, 128));
     keys.extend(keys_of_shard(&status, 2, "two", size(16, 128)));
 
-    for round in 1..=ROUNDS {
+    for round in 1..=size(2, 3) {
         let workload = Workload {
             clients: size(12, 64),
             keys: keys.clone(),

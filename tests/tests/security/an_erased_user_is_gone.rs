@@ -12,7 +12,7 @@ use cirrus_tests::backups::{files_below, moment, wait_archived};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
-use cirrus_tests::wait::eventually;
+use cirrus_tests::wait::{eventually, eventually_with_backoff};
 
 const LIBRARY: &str = "function note(key, text)
     kv.put(key .. '.value', text)
@@ -26,9 +26,13 @@ fn marker(user: &str) -> String {
     format!("{user}-Zq7xK2mVw9RtYb4HnC6jLp")
 }
 
+/// Counts the files that contain a text.
 fn files_with(directory: &Path, text: &str) -> Result<usize> {
-    let has_text =
-        |file: &&std::path::PathBuf| String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()).contains(text);
+    let has_text = |file: &&std::path::PathBuf| {
+        // A node may have removed the file in the meantime.
+        let content = std::fs::read(file).unwrap_or_default();
+        memchr::memmem::find(&content, text.as_bytes()).is_some()
+    };
     Ok(files_below(directory)?.iter().filter(has_text).count())
 }
 
@@ -101,7 +105,7 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
     for node_id in cluster.node_ids() {
         let keys = cluster.key_directory(node_id)?;
         files_below(&keys)?.iter().try_for_each(std::fs::remove_file)?;
-        eventually("the node replaces a lost cluster key", async || {
+        eventually_with_backoff("the node replaces a lost cluster key", async || {
             let status = cirrus.run(&["key", "status"]).await?.output;
             ensure!(
                 files_below(&keys)?.iter().filter_map(|file| file.file_stem()?.to_str()).any(|id| status.contains(id))

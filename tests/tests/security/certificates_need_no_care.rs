@@ -12,11 +12,11 @@ use cirrus_tests::loose_node::LooseNode;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::secure_setup::SecureSetup;
 use cirrus_tests::steady_load::SteadyLoad;
-use cirrus_tests::wait::eventually;
+use cirrus_tests::wait::{eventually, eventually_with_backoff};
 
 /// Waits until every node has a certificate that expires after this time.
 async fn renewed_beyond(cirrus: &CommandLine, at_ms: u64) -> Result<()> {
-    eventually("all nodes have new certificates", async || {
+    eventually_with_backoff("all nodes have new certificates", async || {
         let status: serde_json::Value =
             serde_json::from_str(&cirrus.run(&["cert", "status", "-o", "json"]).await?.output)?;
         let nodes = status["nodes"].as_array().context("no nodes")?;

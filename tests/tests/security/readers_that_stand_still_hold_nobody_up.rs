@@ -10,7 +10,7 @@ use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::node_client::{NodeClient, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::sql::{database, integer, open_exported, rows, statement};
-use cirrus_tests::wait::eventually;
+use cirrus_tests::wait::eventually_with_backoff;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
@@ -87,7 +87,7 @@ async fn and_are_told() -> TestResult {
         assert!(rows(&found) == [[integer(1)]]);
 
         // The node frees the threads, snapshots and slots of the unread streams.
-        eventually("streams that nobody reads are given up", async || {
+        eventually_with_backoff("streams that nobody reads are given up", async || {
             let sum = under_way(&cluster).await?;
             ensure!(sum == 0.0, "{sum} query streams are under way");
             Ok(())

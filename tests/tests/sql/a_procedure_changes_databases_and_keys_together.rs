@@ -15,6 +15,7 @@ use cirrus_tests::node_client::{NodeClient, call_request, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::sql::{database, integer, open_exported, rows, single_integer, statement, text};
+use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
 use cirrus_tests::writers::Writers;
 use tonic::Status;
@@ -411,7 +412,7 @@ async fn once_while_leaders_are_killed() -> TestResult {
             async move { transfer(&client, of < CLIENTS / 2, &user, number as i64).await }
         }
     });
-    writers.kill_leaders(&mut cluster, &[1, 2, 1], 400).await?;
+    writers.kill_leaders(&mut cluster, &[1, 2, 1], size(2 * CLIENTS, 400)).await?;
     writers.wait_for(100).await?;
     let made = writers.end().await?;
     cluster.wait_ready().await?;

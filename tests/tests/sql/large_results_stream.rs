@@ -10,11 +10,9 @@ use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::node_client::{NodeClient, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::sql::{database, integer, rows, single_integer, statement};
+use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
 use tonic::Status;
-
-/// Number of rows. Each is 1,000 bytes long.
-const ROWS: i64 = 40_000;
 
 const COUNT: &str = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 4000)";
 
@@ -41,16 +39,18 @@ async fn streamed(node: &NodeClient, request: SqlQueryStreamRequest) -> (Vec<Sql
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn through_every_node() -> TestResult {
+    // Each row is 1,000 bytes long. Together they must exceed the buffers on the way to a client, whose windows take 10 MiB.
+    let row_count: i64 = size(20_000, 40_000);
     // One stream stays unread while all rows are deleted, however long that takes.
     let config = "[sql]\nstream_idle_ms = 300000\n".to_owned();
     let cluster = TestCluster::start(ClusterOptions { config, ..ClusterOptions::default() }).await?;
-    // The result is 40 MB long, and the machine may be busy with other tests.
+    // The result is large, and the machine may be busy with other tests.
     let patient = |address: &String| NodeClient::new(address, Duration::from_secs(60));
     let nodes = cluster.endpoints().iter().map(patient).collect::<Result<Vec<_>, _>>()?;
     let book = database("ada", "book");
     let create = statement("CREATE TABLE t (id INTEGER PRIMARY KEY, v TEXT)", []);
     nodes[0].execute_sql(&book, vec![create], None).await?;
-    for _ in 0..10 {
+    for _ in 0..row_count / 4000 {
         let insert = format!("{COUNT} INSERT INTO t (v) SELECT printf('%.1000c', 'x') FROM c");
         // Inserts the rows in two halves, so that neither exceeds the limit on a request's writes.
         for limit in ["n <= 2000", "n > 2000"] {
@@ -74,7 +74,7 @@ async fn through_every_node() -> TestResult {
         assert!(rest.iter().all(|part| part.statement == 1));
         assert!(rest.iter().map(|part| part.last).eq((1..=rest.len()).map(|nth| nth == rest.len())));
         let ids = rest.iter().flat_map(|part| &part.rows).map(|row| row.cells[0].clone());
-        assert!(ids.eq((1..=ROWS).map(integer)), "rows are missing, or out of order");
+        assert!(ids.eq((1..=row_count).map(integer)), "rows are missing, or out of order");
         let largest = rest.iter().map(|part| part.rows.len()).max().context("no parts")?;
         assert!((200..300).contains(&largest), "a part of {largest} rows, of a kilobyte each");
     }
@@ -85,7 +85,7 @@ async fn through_every_node() -> TestResult {
     let read = request(&book, &[all], ReadConsistency::Linearizable);
     let mut stream = node.sql.clone().query_stream(read).await?.into_inner();
     let mut seen = stream.message().await?.context("no part")?.rows.len();
-    for (from, to) in (0..20).map(|nth| (nth * 2000, (nth + 1) * 2000)) {
+    for (from, to) in (0..row_count / 2000).map(|nth| (nth * 2000, (nth + 1) * 2000)) {
         let delete = statement("DELETE FROM t WHERE id > ? AND id <= ?", [integer(from), integer(to)]);
         node.execute_sql(&book, vec![delete], None).await?;
     }
@@ -94,7 +94,7 @@ async fn through_every_node() -> TestResult {
     while let Some(part) = stream.message().await? {
         seen += part.rows.len();
     }
-    assert!(seen == ROWS as usize, "{seen} rows of {ROWS}");
+    assert!(seen == row_count as usize, "{seen} rows of {row_count}");
     Ok(())
 }
 

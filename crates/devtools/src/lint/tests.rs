@@ -343,19 +343,18 @@ fn scripted_functions_check_the_numbers_that_lint_knows() {
 
 /// Returns the largest source that is accepted, found by a binary search. Luau refuses most kinds of sources beyond some depth.
 fn largest_accepted(make: &dyn Fn(usize) -> String, bytes_max: usize) -> String {
-    let accepted = |count: usize| {
-        let source = make(count);
-        source.len() <= bytes_max && compile("lib", source.as_bytes()).is_ok()
-    };
-    let (mut least, mut beyond) = (1, 2);
-    while accepted(beyond) {
-        (least, beyond) = (beyond, beyond * 2);
+    let fits = |count: &usize| make(*count).len() <= bytes_max;
+    let accepted = |count: &usize| fits(count) && compile("lib", make(*count).as_bytes()).is_ok();
+    let mut least: usize = 1;
+    while accepted(&(2 * least)) {
+        least *= 2;
     }
-    while beyond - least > 1 {
-        let middle = least.midpoint(beyond);
-        if accepted(middle) { least = middle } else { beyond = middle }
-    }
-    make(least)
+
+    // Large sources compile slowly, and most of them are limited only by their size. So the largest that fits is tried first.
+    let larger: Vec<usize> = (least + 1..2 * least).collect();
+    let fitting = &larger[..larger.partition_point(fits)];
+    let more = if fitting.last().is_some_and(accepted) { fitting.len() } else { fitting.partition_point(accepted) };
+    make(least + more)
 }
 
 /// Lints very deep and very wide sources, up to what Luau and the maximum size of a library allow.

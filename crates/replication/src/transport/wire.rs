@@ -182,8 +182,10 @@ mod tests {
 
     #[tokio::test]
     async fn messages_arrive_whole_however_the_bytes_are_cut() {
-        let sent: Vec<pb::LinkMessage> = (0..50).map(|nth| message(nth, (nth * nth * 37) as usize)).collect();
-        for capacity in [1, 3, 4096, 1 << 20] {
+        // Tiny pieces are slow. The 23rd message is the first that exceeds the 16 KiB which the reader reserves.
+        let few = if std::env::var_os("CIRRUS_TEST_FULL").is_some() { 50 } else { 23 };
+        for (capacity, count) in [(1, few), (3, few), (4096, 50), (1 << 20, 50_u64)] {
+            let sent: Vec<pb::LinkMessage> = (0..count).map(|nth| message(nth, (nth * nth * 37) as usize)).collect();
             let (near, far) = tokio::io::duplex(capacity);
             let writing = tokio::spawn(write_messages(near, futures::stream::iter(sent.clone())));
             let mut reader = MessageReader::new(far);

@@ -119,8 +119,11 @@ fn a_cut_at_any_byte_of_a_flush_leaves_all_tables_at_one_index() {
     let (old, new) = (&before.0[&manifest], &after.0[&manifest]);
     let changed = difference(old, new);
     assert!(changed.len() > 100, "{changed:?}");
+    // Each cut opens RocksDB. The header of a record in the manifest has 7 bytes, so the quick tier still cuts every record.
+    let step = if std::env::var_os("CIRRUS_TEST_FULL").is_some() { 1 } else { 5 };
+    let lengths = (changed.start..changed.end - 1).step_by(step).chain([changed.end - 1, changed.end]);
     // RocksDB writes and fsyncs the table files before the manifest names them.
-    for length in changed.start..=changed.end {
+    for length in lengths {
         after.with(&manifest, torn(old, new, length)).restore(cut.path());
         let expected = if length == changed.end { 9 } else { 3 };
         assert_eq!(recovered_index(cut.path(), &resources), expected, "cut at {length} of {changed:?}");
