@@ -15,6 +15,7 @@ use super::{
     soon, until, value,
 };
 use crate::raft::network::NetworkFactory;
+use crate::raft::types::{AppendRequest, Vote};
 use crate::snapshot::followers::Followers;
 
 static METRICS: LazyLock<PrometheusHandle> = LazyLock::new(|| PrometheusBuilder::new().install_recorder().unwrap());
@@ -283,7 +284,8 @@ async fn a_leader_rarely_reads_its_log_for_a_follower_that_is_down() {
     let began = Instant::now();
     let requests = futures::stream::poll_fn(move |_| {
         assert!(began.elapsed() >= Duration::from_secs(1), "the log was read at once");
-        Poll::Ready(None)
+        let vote = Vote::new_committed(1, 1);
+        Poll::Ready(Some(AppendRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None }))
     });
     assert!(network.stream_append(requests, RPCOption::new(BOUND)).await.is_err());
 }
