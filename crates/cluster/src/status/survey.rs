@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cirrus_proto::internal::v1::GreetRequest;
+use cirrus_proto::internal::v1::{GreetRequest, Greeting};
 use cirrus_proto::v1::{GetMetricsRequest, GetMetricsResponse, NodeStatus, ShardStatus, StatusResponse, StatusScope};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
 use cirrus_replication::Replication;
@@ -123,9 +123,12 @@ impl Surveyor {
             return node_ids;
         }
 
-        let request = GreetRequest { from: Some(self.replication.greeting()), ..GreetRequest::default() };
+        let own = self.replication.greeting();
+        // A node that is still joining may not have stored the cluster's id yet.
+        let may_be_ours = |greeting: &Greeting| greeting.cluster_id.is_empty() || greeting.cluster_id == own.cluster_id;
+        let request = GreetRequest { from: Some(own.clone()), ..GreetRequest::default() };
         if let Ok(answer) = self.peers.greet(address, request, ANSWER_TIMEOUT).await
-            && let Some(present) = answer.from.and_then(|greeting| greeting.node)
+            && let Some(present) = answer.from.filter(may_be_ours).and_then(|greeting| greeting.node)
         {
             node_ids.retain(|node_id| *node_id != present.node_id);
         }
