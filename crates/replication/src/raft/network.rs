@@ -32,7 +32,7 @@ use crate::snapshot::source::SnapshotSource;
 use crate::transport::link::{Call, LinkDown, PeerLink, Target};
 use crate::transport::links::Links;
 
-/// How long an append stream waits for a link that is down. Each failed attempt costs a read of up to a megabyte from the log.
+/// How long an append stream waits for a link that is down. If the link returns in this time, the follower need not wait out a backoff.
 const LINK_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How often it checks the link in this time.
 const LINK_WAIT_PAUSE: Duration = Duration::from_millis(20);
@@ -189,11 +189,13 @@ impl NetStreamAppend<TypeConfig> for Network {
             while !self.link.is_connected() && Instant::now() < gives_up {
                 tokio::time::sleep(LINK_WAIT_PAUSE).await;
             }
+            // This comes before the first request, for which openraft reads up to a megabyte from the log.
+            let (call, answers) = self.link.open_appends().map_err(unreachable)?;
+
             // A follower learns of a stream by its first request. It would never answer the end of an empty one.
             let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
             let input = futures::stream::iter([first]).chain(input);
 
-            let (call, answers) = self.link.open_appends().map_err(unreachable)?;
             let call = Arc::new(call);
             self.followers.streams_to(self.target.replica_id, &call);
             let window = Arc::new(AppendWindow::new(self.link.appends()));

@@ -15,7 +15,7 @@ use super::{
     soon, until, value,
 };
 use crate::raft::network::NetworkFactory;
-use crate::raft::types::{AppendRequest, Vote};
+use crate::raft::types::AppendRequest;
 use crate::snapshot::followers::Followers;
 
 static METRICS: LazyLock<PrometheusHandle> = LazyLock::new(|| PrometheusBuilder::new().install_recorder().unwrap());
@@ -271,7 +271,7 @@ async fn a_group_whose_evaluator_does_not_start_is_restarted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_rarely_reads_its_log_for_a_follower_that_is_down() {
+async fn a_leader_does_not_read_its_log_for_a_follower_that_is_down() {
     let node = TestNode::lead_alone(Settings { shard_id: 32, ..Settings::default() }).await;
     let follower = TestNode::start(2, node.settings.clone()).await;
     follower.gateway.close();
@@ -281,12 +281,7 @@ async fn a_leader_rarely_reads_its_log_for_a_follower_that_is_down() {
         .new_client(2, &follower.member())
         .await;
     // openraft reads the log when this stream is polled.
-    let began = Instant::now();
-    let requests = futures::stream::poll_fn(move |_| {
-        assert!(began.elapsed() >= Duration::from_secs(1), "the log was read at once");
-        let vote = Vote::new_committed(1, 1);
-        Poll::Ready(Some(AppendRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None }))
-    });
+    let requests = futures::stream::poll_fn(|_| -> Poll<Option<AppendRequest>> { panic!("the log was read") });
     assert!(network.stream_append(requests, RPCOption::new(BOUND)).await.is_err());
 }
 
