@@ -166,12 +166,15 @@ impl NetBackoff<TypeConfig> for Network {
 impl NetStreamAppend<TypeConfig> for Network {
     fn stream_append<'s, S>(
         &'s mut self,
-        mut input: S,
+        input: S,
         option: RPCOption,
     ) -> BoxFuture<'s, Result<AppendResults<'s>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
+        let followers = self.followers.clone();
+        let mut input = input.inspect(move |request| followers.note_request(request));
+
         Box::pin(async move {
             if self.single {
                 let Some(request) = input.next().await else { return Ok(futures::stream::empty().boxed()) };

@@ -13,7 +13,9 @@
 //! any other node learns of that vote. Every later leader was therefore elected, and acknowledged its first write, after the read arrived.
 //!
 //! Why the state is new enough: a leader accepts reads only once it has applied everything up to the first entry of its term, which
-//! includes everything that earlier leaders acknowledged. Its own writes are acknowledged after they are applied.
+//! includes everything that earlier leaders acknowledged. Its own writes are acknowledged after they are applied. But a
+//! follower may apply an entry first, and show it to a watcher. So a read also waits for the highest commit index that the leader had sent
+//! when the read arrived (`Shard::read_barrier`).
 //!
 //! A read that arrives during a round waits for the next one, since a round only covers reads that arrived before it. This file has the
 //! waiting reads, and `replication/read_rounds.rs` runs the rounds.

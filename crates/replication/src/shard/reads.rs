@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 use super::Shard;
 use super::history::LogTail;
-use crate::errors::no_quorum;
-use crate::raft::state_hash::hash_paused;
+use crate::errors::{no_quorum, not_leader};
+use crate::raft::state_hash::{Pause, hash_paused};
 use crate::state_view::MemoryView;
 
 const SPLIT_POLL: Duration = Duration::from_millis(2);
@@ -42,7 +42,21 @@ impl Shard {
     /// # Errors
     /// NOT_LEADER, NO_LEADER (no quorum), MAILBOX_FULL, DEADLINE_EXCEEDED.
     pub async fn read_barrier(&self, deadline: Instant) -> Result<(), Failure> {
-        self.bounded_read(deadline, self.reads.barrier(self.id)).await
+        self.bounded_read(deadline, self.reach_read_index()).await
+    }
+
+    /// Waits until a quorum has confirmed this leader, and its state has everything that any replica may have shown to a client.
+    async fn reach_read_index(&self) -> Result<(), Failure> {
+        let read_index = self.followers.announced_commit_index();
+        self.reads.barrier(self.id).await?;
+        if self.applied_next() > read_index {
+            return Ok(());
+        }
+
+        // Boxed, since the round has nearly always taken long enough, and each read would otherwise need the memory for this future.
+        let applied =
+            Box::pin(async { self.group.wait(None).applied_index_at_least(Some(read_index), "read").await.map(drop) });
+        applied.await.map_err(|_stopped| not_leader(self.id))
     }
 
     /// Returns once the leader's lease covers reads. This is cheaper than [`Shard::read_barrier`], but relies on clocks that run at the
@@ -117,9 +131,14 @@ impl Shard {
     /// # Errors
     /// DEADLINE_EXCEEDED if the entry is not applied within `wait`; INTERNAL if the state is unreadable.
     pub async fn hash_state(&self, index: u64, wait: Duration, bytes_per_second: u64) -> Result<StateHash, Failure> {
-        let applied = self.wait_applied(index, Instant::now() + wait);
-        let pause = self.apply_stops.pause_at(index, &self.applied, applied).await?;
+        let pause = self.pause_after(index, wait).await?;
         hash_paused(self.state.clone(), pause, bytes_per_second).await
+    }
+
+    /// Waits until the entry at `index` is applied, and pauses the state machine there. Returns `None` if it has gone on already.
+    pub(crate) async fn pause_after(&self, index: u64, wait: Duration) -> Result<Option<Pause>, Failure> {
+        let applied = self.wait_applied(index, Instant::now() + wait);
+        self.apply_stops.pause_at(index, &self.applied, applied).await
     }
 
     async fn bounded_read(

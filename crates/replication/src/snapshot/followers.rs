@@ -1,6 +1,7 @@
 //! Sends snapshots to followers that lag behind their leader. A follower that is still too slow has to start over with a newer snapshot.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use crate::node::Node;
-use crate::raft::types::{TypeConfig, Vote};
+use crate::raft::types::{AppendRequest, TypeConfig, Vote};
 use crate::snapshot::source::SnapshotSource;
 use crate::snapshot::transfer;
 use crate::transport::link::{Call, Target};
@@ -34,6 +35,7 @@ pub(crate) struct Followers {
     /// Limits the transfers of all shards on the node.
     transfers: Arc<Semaphore>,
     followers: Mutex<HashMap<u64, Follower>>,
+    announced_commit_index: AtomicU64,
 }
 
 #[derive(Default)]
@@ -68,12 +70,30 @@ impl SentSnapshot {
 
 impl Followers {
     pub(crate) fn new(shard_id: u32, log: ShardLog, transfers: Arc<Semaphore>) -> Arc<Self> {
-        Arc::new(Followers { shard_id, log, transfers, followers: Mutex::default() })
+        Arc::new(Followers {
+            shard_id,
+            log,
+            transfers,
+            followers: Mutex::default(),
+            announced_commit_index: AtomicU64::new(0),
+        })
     }
 
     /// Returns the newest term in which this replica has voted.
     pub(crate) fn term(&self) -> u64 {
         self.log.vote().map_or(0, |vote| vote.term)
+    }
+
+    /// Records the commit index of a request. Call this before the request is sent.
+    pub(crate) fn note_request(&self, request: &AppendRequest) {
+        if let Some(committed) = request.leader_commit {
+            self.announced_commit_index.fetch_max(committed.index, Ordering::AcqRel);
+        }
+    }
+
+    /// Returns the highest commit index that this replica has sent. A follower may have applied that entry before this replica has.
+    pub(crate) fn announced_commit_index(&self) -> u64 {
+        self.announced_commit_index.load(Ordering::Acquire)
     }
 
     /// Records the stream that now sends entries to a follower, and ends the one before it.

@@ -32,6 +32,27 @@ async fn entries_reach_every_node_and_an_idle_leader_still_knows_that_it_leads()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_linearizable_read_sees_what_a_follower_has_applied_before_its_leader() {
+    let cluster = Cluster::start(3, Settings::default()).await;
+    cluster.transfer_to(1).await;
+    cluster.put("key", "old").await;
+    let leader = cluster.0[0].shard();
+    let follower = cluster.0[1].shard();
+
+    // The leader's state machine stops after the next entry, until the pause runs out.
+    let pausing = leader.pause_after(leader.applied_next(), BOUND);
+    let (pause, _) = join(pausing, cluster.put("other", "v")).await;
+    let _pause = pause.unwrap().unwrap();
+
+    let read = async {
+        until("a follower shows the change", || value(&follower, "key").unwrap() == "new").await;
+        leader.read_barrier(soon()).await.unwrap();
+        assert_eq!(value(&leader, "key").unwrap(), "new");
+    };
+    join(cluster.put("key", "new"), read).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_must_greet_again_can_be_called_meanwhile() {
     let cluster = Cluster::start(2, Settings::default()).await;
     let (first, second) = (&cluster.0[0].replication, cluster.0[1].member());
