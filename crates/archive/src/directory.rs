@@ -4,21 +4,68 @@
 //! disk, and the file counts as archived. So a write opens the directory, checks that it is an archive, and goes through this descriptor.
 
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, openat, renameat};
 use nix::sys::stat::{Mode, mkdirat};
 use nix::unistd::{UnlinkatFlags, unlinkat};
 
-use crate::store::MARKER;
+use crate::store::{MARKER, Precondition, Swap};
 
 /// Creates or replaces the file `name` below `directory`, durably and in one step. Fails unless the directory has the file [`MARKER`].
 pub(crate) fn write(directory: &str, name: &str, bytes: &[u8]) -> Result<(), String> {
-    let problem = |name: &str, error: io::Error| format!("{directory}/{name}: {error}");
-    let root = File::open(directory).map_err(|error| problem(MARKER, error))?;
-    open(&root, MARKER, OFlag::O_RDONLY).map_err(|error| problem(MARKER, error))?;
-    replace(&root, name, bytes).map_err(|error| problem(name, error))
+    let root = open_archive(directory)?;
+    replace(&root, name, bytes).map_err(|error| format!("{directory}/{name}: {error}"))
+}
+
+/// Like [`write()`], for a file directly in `directory`, and only if it meets the precondition.
+///
+/// This takes no lock, since a writer that hangs would hold it. Instead, each writer stages its file, deletes what others have staged,
+/// compares, and renames. Of two writers, the one that stages later sees the other's file, either staged or renamed. So no rename can
+/// succeed after another one has outdated its comparison.
+pub(crate) fn compare_and_swap(
+    directory: &str,
+    name: &str,
+    precondition: &Precondition,
+    bytes: &[u8],
+) -> Result<Swap, String> {
+    let problem = |error: io::Error| format!("{directory}/{name}: {error}");
+    let root = open_archive(directory)?;
+
+    let staged = StagedFile::write(&root, name, bytes).map_err(problem)?;
+    staged.delete_rivals(directory).map_err(problem)?;
+    if !meets(&root, name, precondition).map_err(problem)? {
+        return Ok(Swap::Conflict);
+    }
+
+    match staged.commit() {
+        Ok(()) => Ok(Swap::Done),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Swap::Conflict),
+        Err(error) => Err(problem(error)),
+    }
+}
+
+fn meets(folder: &File, name: &str, precondition: &Precondition) -> io::Result<bool> {
+    let file = match open(folder, name, OFlag::O_RDONLY) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Ok(matches!(precondition, Precondition::Absent));
+        }
+        other => other?,
+    };
+    let Precondition::Unchanged(expected) = precondition else { return Ok(false) };
+
+    // One byte more shows that the file has grown.
+    let mut contents = Vec::new();
+    file.take(expected.bytes.len() as u64 + 1).read_to_end(&mut contents)?;
+    Ok(contents == expected.bytes)
+}
+
+fn open_archive(directory: &str) -> Result<File, String> {
+    let problem = |error: io::Error| format!("{directory}/{MARKER}: {error}");
+    let root = File::open(directory).map_err(problem)?;
+    open(&root, MARKER, OFlag::O_RDONLY).map_err(problem)?;
+    Ok(root)
 }
 
 fn open(folder: &File, name: &str, flags: OFlag) -> io::Result<File> {
@@ -34,14 +81,53 @@ fn replace(folder: &File, name: &str, bytes: &[u8]) -> io::Result<()> {
         // Even if the folder existed, whoever created it may not have synced its name yet.
         return folder.sync_all();
     }
-    // The listings of `object_store` skip names that end with "#" and digits.
-    let staging = format!("{name}#{}", rand::random::<u64>());
-    let mut file = open(folder, &staging, OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL)?;
-    let written = file.write_all(bytes).and_then(|()| file.sync_all());
-    if let Err(error) = written.and_then(|()| Ok(renameat(folder, &*staging, folder, name)?)) {
-        // If this fails too, the first error says why.
-        let _ = unlinkat(folder, &*staging, UnlinkatFlags::NoRemoveDir);
-        return Err(error);
+    StagedFile::write(folder, name, bytes)?.commit()
+}
+
+/// A file under a temporary name. It is deleted when this is dropped, unless it was committed.
+struct StagedFile<'a> {
+    folder: &'a File,
+    final_name: &'a str,
+    temporary_name: String,
+}
+
+impl<'a> StagedFile<'a> {
+    fn write(folder: &'a File, final_name: &'a str, bytes: &[u8]) -> io::Result<Self> {
+        // The listings of `object_store` skip names that end with "#" and digits.
+        let temporary_name = format!("{final_name}#{}", rand::random::<u64>());
+        let mut file = open(folder, &temporary_name, OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL)?;
+        let staged = StagedFile { folder, final_name, temporary_name };
+
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        Ok(staged)
     }
-    folder.sync_all()
+
+    /// Deletes the other files that are staged for the same name, so that they cannot be committed.
+    fn delete_rivals(&self, folder_path: &str) -> io::Result<()> {
+        let prefix = format!("{}#", self.final_name);
+        for entry in std::fs::read_dir(folder_path)? {
+            let name = entry?.file_name();
+            let is_rival = name.to_str().is_some_and(|name| name.starts_with(&prefix) && name != self.temporary_name);
+            if is_rival {
+                match unlinkat(self.folder, &*name, UnlinkatFlags::NoRemoveDir) {
+                    Ok(()) | Err(Errno::ENOENT) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn commit(self) -> io::Result<()> {
+        renameat(self.folder, &*self.temporary_name, self.folder, self.final_name)?;
+        self.folder.sync_all()
+    }
+}
+
+impl Drop for StagedFile<'_> {
+    fn drop(&mut self) {
+        // After a commit, the name is gone. After a failure, the first error says why.
+        let _ = unlinkat(self.folder, &*self.temporary_name, UnlinkatFlags::NoRemoveDir);
+    }
 }

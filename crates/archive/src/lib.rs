@@ -20,6 +20,7 @@
 
 mod backups;
 mod directory;
+mod end;
 mod format;
 mod listing;
 mod location;
@@ -32,6 +33,7 @@ mod tests;
 mod verify;
 
 pub use backups::{base_of, end_of, included_by};
+pub use end::EndUpdate;
 pub use format::fuzz_file;
 pub use location::normal_url;
 pub use log::{ArchivedLog, SEGMENT_BYTES, SegmentName, small_end};

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use cirrus_machine::threads;
-use cirrus_proto::internal::v1::{ArchiveEnd, ArchiveMarker};
+use cirrus_proto::internal::v1::ArchiveMarker;
 use cirrus_proto::{Failure, Reason};
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt as _};
+use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, UpdateVersion};
 use prost::Message;
 use tokio::sync::Semaphore;
 
 use crate::{directory, format, location};
 
 pub(crate) const MARKER: &str = "ARCHIVE";
-pub(crate) const END: &str = "END";
 /// Time limit for one operation. A network file system may otherwise never answer.
 const OPERATION_BOUND: Duration = Duration::from_secs(120);
 /// Maximum number of operations of a process. This leaves most threads for blocking work to others.
@@ -60,6 +60,26 @@ pub(crate) struct Listed {
     /// Its path below the archive's URL.
     pub(crate) name: String,
     pub(crate) bytes: u64,
+}
+
+/// A file as it was read.
+pub(crate) struct Fetched {
+    pub(crate) bytes: Bytes,
+    version: UpdateVersion,
+}
+
+/// What a compare-and-swap expects to find.
+pub(crate) enum Precondition {
+    Absent,
+    Unchanged(Fetched),
+}
+
+/// The outcome of a compare-and-swap.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Swap {
+    Done,
+    /// Another writer has changed the file, or is about to.
+    Conflict,
 }
 
 impl Archive {
@@ -111,21 +131,6 @@ impl Archive {
         Failure::new(Reason::ArchiveUnavailable, text)
     }
 
-    /// Returns how far the log is archived; `None` before the first entries are.
-    pub async fn end(&self) -> Result<Option<ArchiveEnd>, Failure> {
-        self.read_if_present(END).await
-    }
-
-    /// Like [`Archive::end`], for an archive that has a backup.
-    pub async fn required_end(&self) -> Result<ArchiveEnd, Failure> {
-        self.read(END).await
-    }
-
-    /// Records how far the log is archived.
-    pub async fn write_end(&self, end: ArchiveEnd) -> Result<(), Failure> {
-        self.write(END, end).await.map(drop)
-    }
-
     pub(crate) fn damaged(&self, name: &str, problem: impl std::fmt::Display) -> Failure {
         Failure::new(Reason::ArchiveDamaged, format!("{}/{name} {problem}", self.url)).with("file", name)
     }
@@ -161,23 +166,64 @@ impl Archive {
 
     /// Writes a file, and returns its size.
     pub(crate) async fn write(&self, name: &str, message: impl Message + 'static) -> Result<u64, Failure> {
-        let own_name = name.to_owned();
-        let file =
-            threads::spawn_blocking(move || format::encode(&own_name, &message)).await.map_err(Failure::internal)?;
+        let file = encode(name, message).await?;
         let bytes = file.len() as u64;
         // Only the marker's write may create the directory.
         if self.is_directory && name != MARKER {
-            let (url, name) = (self.url.clone(), name.to_owned());
-            self.bounded(async move {
-                let written = threads::spawn_blocking(move || directory::write(&url, &name, &file)).await?;
-                written.map_err(|problem| object_store::Error::Generic { store: "directory", source: problem.into() })
-            })
-            .await?;
+            let name = name.to_owned();
+            self.in_directory(move |path| directory::write(path, &name, &file)).await?;
         } else {
             let (store, path) = (self.store.clone(), self.path(name));
             self.bounded(async move { store.put(&path, file.into()).await }).await?;
         }
         Ok(bytes)
+    }
+
+    /// Writes a file at the top of the archive if it still meets the precondition.
+    pub(crate) async fn compare_and_swap(
+        &self,
+        name: &'static str,
+        precondition: Precondition,
+        message: impl Message + 'static,
+    ) -> Result<Swap, Failure> {
+        let file = encode(name, message).await?;
+        if self.is_directory {
+            return self.in_directory(move |path| directory::compare_and_swap(path, name, &precondition, &file)).await;
+        }
+
+        let mode = match precondition {
+            Precondition::Absent => PutMode::Create,
+            Precondition::Unchanged(expected) => PutMode::Update(expected.version),
+        };
+        let store = self.store.clone();
+        let path = self.path(name);
+        self.bounded(async move {
+            match store.put_opts(&path, file.clone().into(), mode.into()).await {
+                Ok(_) => Ok(Swap::Done),
+                Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) => {
+                    Ok(Swap::Conflict)
+                }
+                // The operator has set AWS_CONDITIONAL_PUT=disabled.
+                Err(object_store::Error::NotImplemented { .. }) => {
+                    store.put(&path, file.into()).await.map(|_| Swap::Done)
+                }
+                Err(error) => Err(error),
+            }
+        })
+        .await
+    }
+
+    /// Runs blocking work with the path of an archive that is a directory.
+    async fn in_directory<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&str) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let path = self.url.clone();
+        self.bounded(async move {
+            let outcome = threads::spawn_blocking(move || work(&path)).await?;
+            outcome.map_err(|problem| object_store::Error::Generic { store: "directory", source: problem.into() })
+        })
+        .await
     }
 
     pub(crate) async fn read<M: Message + Default + 'static>(&self, name: &str) -> Result<M, Failure> {
@@ -188,6 +234,12 @@ impl Archive {
         &self,
         name: &str,
     ) -> Result<Option<M>, Failure> {
+        let Some(file) = self.fetch(name).await? else { return Ok(None) };
+        self.decode(name, file.bytes).await.map(Some)
+    }
+
+    /// Reads a file without decoding it. Returns `None` if it is missing.
+    pub(crate) async fn fetch(&self, name: &str) -> Result<Option<Fetched>, Failure> {
         let (store, path) = (self.store.clone(), self.path(name));
         let found = self.bounded(async move {
             match store.get(&path).await {
@@ -202,10 +254,16 @@ impl Archive {
                 format!("has {} bytes, above the limit of {}", found.meta.size, format::FILE_BYTES_MAX),
             ));
         }
-        let (file, own_name) = (self.bounded(found.bytes()).await?, name.to_owned());
+        let version = UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
+        let bytes = self.bounded(found.bytes()).await?;
+        Ok(Some(Fetched { bytes, version }))
+    }
+
+    pub(crate) async fn decode<M: Message + Default + 'static>(&self, name: &str, file: Bytes) -> Result<M, Failure> {
+        let own_name = name.to_owned();
         let decoded =
             threads::spawn_blocking(move || format::decode(&own_name, &file)).await.map_err(Failure::internal)?;
-        decoded.map(Some).map_err(|problem| self.damaged(name, problem))
+        decoded.map_err(|problem| self.damaged(name, problem))
     }
 
     /// Returns the files in a folder and below it, sorted by name.
@@ -232,4 +290,9 @@ impl Archive {
         }
         Ok(())
     }
+}
+
+async fn encode(name: &str, message: impl Message + 'static) -> Result<Bytes, Failure> {
+    let name = name.to_owned();
+    threads::spawn_blocking(move || format::encode(&name, &message)).await.map_err(Failure::internal)
 }

@@ -1,12 +1,16 @@
 //! Tests of whole archives in a directory.
 #![allow(clippy::unwrap_used)]
 
+use std::sync::Arc;
+
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::*;
 use cirrus_proto::v1::retention::Rule;
 use cirrus_proto::v1::{Retention, SlotRange};
+use futures::future::join_all;
+use object_store::memory::InMemory;
 
-use crate::{Archive, ArchivedLog, Span};
+use crate::{Archive, ArchivedLog, Span, Stores};
 
 async fn new_archive() -> (tempfile::TempDir, Archive) {
     let directory = tempfile::tempdir().unwrap();
@@ -34,7 +38,8 @@ fn reached(index: u64) -> ShardEnd {
 /// Records that shards 1, 2, and so on are archived up to these entries.
 async fn write_end(archive: &Archive, indexes: &[u64], gaps: Vec<ArchiveGap>) {
     let shards = (1..).zip(indexes.iter().copied().map(reached)).collect();
-    archive.write_end(ArchiveEnd { shards, gaps, until_ms: 0 }).await.unwrap();
+    let end = ArchiveEnd { shards, gaps, until_ms: 0 };
+    archive.update_end(|_| end.clone()).await.unwrap();
 }
 
 async fn spans(archive: &Archive) -> Vec<(u64, u64)> {
@@ -214,9 +219,46 @@ async fn a_write_never_fills_the_place_of_a_missing_mount() {
     assert!(!place.exists());
     // An empty directory is what remains of a mount.
     std::fs::create_dir(&place).unwrap();
-    let failure = archive.write_end(ArchiveEnd::default()).await.unwrap_err();
+    let failure = archive.update_end(|end| end).await.unwrap_err();
     assert!(failure.message.contains("a b/ARCHIVE"), "{failure}");
     assert_eq!(std::fs::read_dir(&place).unwrap().count(), 0);
     std::fs::rename(&away, &place).unwrap();
     archive.write_segment(segment(0, 5)).await.unwrap();
+}
+
+fn one_ms_later(end: ArchiveEnd) -> ArchiveEnd {
+    ArchiveEnd { until_ms: end.until_ms + 1, ..end }
+}
+
+#[tokio::test]
+async fn leaders_that_write_the_end_at_once_lose_no_update() {
+    let (_directory, in_directory) = new_archive().await;
+    let in_bucket = Stores::simulated(Arc::new(InMemory::new())).open("s3://bucket").await.unwrap();
+
+    for archive in [in_directory, in_bucket] {
+        let mut acknowledged = 0;
+        for _ in 0..30 {
+            for outcome in join_all((0..3).map(|_| archive.update_end(one_ms_later))).await {
+                match outcome {
+                    Ok(_) => acknowledged += 1,
+                    Err(failure) => assert!(failure.message.contains("conditional writes"), "{failure}"),
+                }
+            }
+        }
+        assert_eq!(archive.required_end().await.unwrap().until_ms, acknowledged, "{}", archive.url());
+    }
+}
+
+#[tokio::test]
+async fn a_damaged_end_is_replaced_and_a_crashed_writer_leaves_no_file() {
+    let (directory, archive) = new_archive().await;
+    let place = directory.path().join("a b");
+    std::fs::write(place.join("END#1"), "staged").unwrap();
+
+    for size_bytes in [0, 100, crate::format::FILE_BYTES_MAX as u64 + 1] {
+        std::fs::File::create(place.join("END")).unwrap().set_len(size_bytes).unwrap();
+        archive.update_end(one_ms_later).await.unwrap();
+        assert_eq!(archive.required_end().await.unwrap().until_ms, 1);
+    }
+    assert!(!place.join("END#1").exists());
 }

@@ -77,7 +77,7 @@ impl Coordinator {
         }
         let interval = Duration::from_millis(self.cluster.layout().setting(&ARCHIVE_INTERVAL_MS));
         let age_max = if complete.is_some() { Duration::ZERO } else { interval };
-        self.coverage.record(&self.archiver, &reports.shards, age_max, self.cluster.now_ms()).await?;
+        self.coverage.record(&self.archiver, &reports.shards, age_max, || self.cluster.now_ms()).await?;
         if let Some(manifest) = complete {
             return self.complete(target, manifest).await;
         }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cirrus_archive::EndUpdate;
 use cirrus_proto::internal::v1::{ArchiveEnd, ArchiveGap, RunningBackup, ShardArchiving, ShardEnd};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, ShardMap};
 use tokio::time::Instant;
@@ -40,7 +41,7 @@ impl Coverage {
         archiver: &Archiver,
         reports: &BTreeMap<u32, ShardArchiving>,
         age_max: Duration,
-        now_ms: u64,
+        now_ms: impl Fn() -> u64,
     ) -> Result<(), Failure> {
         let is_current = |(end, written): &(ArchiveEnd, Instant)| {
             let is_known = |(shard_id, shard): (&u32, &ShardEnd)| {
@@ -52,18 +53,15 @@ impl Coverage {
             return Ok(());
         }
         let archive = archiver.checked().await?;
-        let stored = match archive.end().await {
-            // The reports replace a damaged file.
-            Err(failure) if failure.reason == Reason::ArchiveDamaged => ArchiveEnd::default(),
-            other => other?.unwrap_or_default(),
-        };
         let known = self.end.as_ref().map(|(end, _)| end);
-        let end = advanced(without_future(merged(stored.clone(), known), now_ms), reports);
+        // The clock is read after the file. If the store is slow, an earlier reading would put the next leader's progress in the future.
+        let advance = |stored| advanced(without_future(merged(stored, known), now_ms()), reports);
+        let EndUpdate { before, after: end } = archive.update_end(advance).await?;
+
         // Either another leader has written the file, or the store has gone back in time.
-        if known != Some(&stored) || end.gaps != stored.gaps {
+        if known != Some(&before) || end.gaps != before.gaps {
             self.audits_at = None;
         }
-        archive.write_end(end.clone()).await?;
         if self.audits_at.is_some() && self.remedy.is_none() {
             archiver.restorable.lock().until_ms = end.reached_ms();
         }
