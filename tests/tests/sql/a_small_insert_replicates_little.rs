@@ -68,8 +68,8 @@ async fn fill(cluster: &TestCluster, one: &SqlDatabase, kind: &Kind) -> Result<u
     let tables = kind.tables.iter().map(|table| statement(table, []));
     node.execute_sql(one, tables.collect(), None).await?;
     loop {
-        // The pages that 1,500 new rows change do not exceed the limit on a request's writes, even if the rows go to random places.
-        node.execute_sql(one, vec![statement(&insert(kind, 1500), [])], None).await?;
+        // A change of about a thousand pages would replace the whole database, and the sweep of its old pages would be measured too.
+        node.execute_sql(one, vec![statement(&insert(kind, 100), [])], None).await?;
         let request = SqlDescribeRequest { database: Some(one.clone()), ..Default::default() };
         let info = node.sql.clone().describe(request).await?.into_inner().info.context("a description without info")?;
         if info.size_bytes >= DATABASE_BYTES {
@@ -85,6 +85,7 @@ async fn settled(cluster: &TestCluster, shard_id: u32) -> Result<()> {
         for node in cluster.all_nodes()? {
             let status = node.status().await?;
             let shard = shard_status(&status, shard_id)?;
+            ensure!(shard.lag_entries.values().all(|lag| *lag == 0), "not on all disks: {:?}", shard.lag_entries);
             stands.extend([shard.last_log_index, shard.applied_index]);
         }
         ensure!(stands.iter().all(|index| *index == stands[0]), "{stands:?}");
