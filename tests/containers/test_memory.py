@@ -22,8 +22,10 @@ class Memory(unittest.TestCase):
             done = run(*bench, *options, check=False)
             self.assertIsNone(node.exit_code(), node.log.read_text())
             self.assertEqual(done.returncode, 0, done.stderr)
-            # On a slow machine, some of these many requests run out of time.
-            self.assertLessEqual(set(json.loads(done.stdout)["errors"]), {"DEADLINE_EXCEEDED", "OUTCOME_UNKNOWN"}, done.stdout)
+            # The pipelines have four times as many requests in flight as a mailbox holds. On a slow machine, some are refused or late.
+            report = json.loads(done.stdout)
+            self.assertLessEqual(set(report["errors"]), {"DEADLINE_EXCEEDED", "OUTCOME_UNKNOWN", "MAILBOX_FULL"}, done.stdout)
+            self.assertLess(sum(error["count"] for error in report["errors"].values()), report["operations"], done.stdout)
             kinds = node.statistics()["memory"]["raw"]
             say(f"after {' '.join(options)}, the node has {kinds.get('anon', kinds.get('rss')) >> 20} MiB besides cached files")
         self.assertTrue(node.is_healthy())
