@@ -18,7 +18,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// # Errors
 /// The last error of `condition`, after [`PATIENCE`].
 pub async fn eventually<T>(what: &str, condition: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    poll(PATIENCE, PAUSE_MIN, what, condition).await
+    within(PATIENCE, what, condition).await
 }
 
 /// Like [`eventually`], but checks less often the longer it waits. It is for checks that start a program or ask every node. The awaited

@@ -44,7 +44,9 @@ struct Call {
 
 /// Changes a library's active version repeatedly. No other client changes that library.
 async fn change(client: Client, library: String, done: Arc<AtomicUsize>, stop: Arc<AtomicBool>) -> Result<Vec<Change>> {
-    let (mut uploaded, mut active, mut changes) = (0, 0, Vec::new());
+    let mut uploaded = 0;
+    let mut active = 0;
+    let mut changes = Vec::new();
     for round in 0.. {
         if round > 0 && stop.load(Ordering::SeqCst) {
             break;
@@ -124,8 +126,10 @@ fn was_active(changes: &[Change], call: &Call) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_call_runs_what_was_active() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions { shards: 2, ..ClusterOptions::default() }).await?;
-    let (done, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
-    let (mut changers, mut callers) = (JoinSet::new(), JoinSet::new());
+    let done = Arc::new(AtomicUsize::new(0));
+    let stop = Arc::new(AtomicBool::new(false));
+    let mut changers = JoinSet::new();
+    let mut callers = JoinSet::new();
     for library in 0..LIBRARIES {
         let name = format!("library{library}");
         let changer = change(cluster.client(true).await?, name.clone(), done.clone(), stop.clone());
@@ -139,14 +143,16 @@ async fn every_call_runs_what_was_active() -> TestResult {
     .await?;
     for library in 0..LIBRARIES {
         for _ in 0..size(4, 8) {
-            let (name, key) = (format!("library{library}"), format!("key{library}"));
+            let name = format!("library{library}");
+            let key = format!("key{library}");
             let caller = call(cluster.client(true).await?, name, key, done.clone(), stop.clone());
             callers.spawn(async move { (library, caller.await) });
         }
     }
     for kill in 1..=KILLS + 1 {
         eventually("the clients get on", async || {
-            let (count, enough) = (done.load(Ordering::SeqCst), size(1100, 10_000) * kill / (KILLS + 1));
+            let count = done.load(Ordering::SeqCst);
+            let enough = size(1100, 10_000) * kill / (KILLS + 1);
             ensure!(count >= enough, "{count} requests are done");
             Ok(())
         })
