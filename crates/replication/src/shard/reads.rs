@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::Shard;
 use super::history::LogTail;
-use crate::errors::{no_quorum, not_leader};
+use crate::errors::no_quorum;
 use crate::raft::state_hash::{Pause, hash_paused};
 use crate::state_view::MemoryView;
 
@@ -42,21 +42,24 @@ impl Shard {
     /// # Errors
     /// NOT_LEADER, NO_LEADER (no quorum), MAILBOX_FULL, DEADLINE_EXCEEDED.
     pub async fn read_barrier(&self, deadline: Instant) -> Result<(), Failure> {
-        self.bounded_read(deadline, self.reach_read_index()).await
-    }
-
-    /// Waits until a quorum has confirmed this leader, and its state has everything that any replica may have shown to a client.
-    async fn reach_read_index(&self) -> Result<(), Failure> {
-        let read_index = self.followers.announced_commit_index();
-        self.reads.barrier(self.id).await?;
-        if self.applied_next() > read_index {
+        // A follower may have applied this entry already, and shown it to the caller.
+        let commit_index = self.followers.announced_commit_index();
+        self.bounded_read(deadline, self.reads.barrier(self.id)).await?;
+        if self.applied_next() > commit_index {
             return Ok(());
         }
 
-        // Boxed, since the round has nearly always taken long enough, and each read would otherwise need the memory for this future.
-        let applied =
-            Box::pin(async { self.group.wait(None).applied_index_at_least(Some(read_index), "read").await.map(drop) });
-        applied.await.map_err(|_stopped| not_leader(self.id))
+        // Boxed, since this is rare, and each read would otherwise need the memory for this future.
+        match Box::pin(self.wait_applied(commit_index, deadline)).await {
+            Ok(()) => Ok(()),
+            // The replica has stopped.
+            Err(_) if Instant::now() < deadline => Err(self.elsewhere()),
+            Err(_) => {
+                let text =
+                    format!("the leader of shard {} did not apply entry {commit_index} before the deadline", self.id);
+                Err(Failure::new(Reason::DeadlineExceeded, text))
+            }
+        }
     }
 
     /// Returns once the leader's lease covers reads. This is cheaper than [`Shard::read_barrier`], but relies on clocks that run at the

@@ -28,7 +28,8 @@ const GRACE: Duration = Duration::from_secs(10);
 /// How long to wait before each attempt to send a snapshot to a node whose disk is nearly full.
 const LOW_DISK_DELAY: Duration = Duration::from_secs(5);
 
-/// Keeps track of the streams and snapshots through which a shard's leader updates its followers.
+/// Keeps track of the streams and snapshots through which a shard's leader updates its followers, and of the commits that it has
+/// announced to them. Linearizable reads depend on the latter.
 pub(crate) struct Followers {
     shard_id: u32,
     log: ShardLog,

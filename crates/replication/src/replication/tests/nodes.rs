@@ -39,17 +39,26 @@ async fn a_linearizable_read_sees_what_a_follower_has_applied_before_its_leader(
     let leader = cluster.0[0].shard();
     let follower = cluster.0[1].shard();
 
-    // The leader's state machine stops after the next entry, until the pause runs out.
-    let pausing = leader.pause_after(leader.applied_next(), BOUND);
-    let (pause, _) = join(pausing, cluster.put("other", "v")).await;
-    let _pause = pause.unwrap().unwrap();
+    // A pause runs out after a second. If a slow machine has missed it, the round is repeated.
+    for round in 0..20 {
+        let pausing = leader.pause_after(leader.applied_next(), BOUND);
+        let (pause, _) = join(pausing, cluster.put("other", "v")).await;
+        let _pause = pause.unwrap();
 
-    let read = async {
-        until("a follower shows the change", || value(&follower, "key").unwrap() == "new").await;
-        leader.read_barrier(soon()).await.unwrap();
-        assert_eq!(value(&leader, "key").unwrap(), "new");
-    };
-    join(cluster.put("key", "new"), read).await;
+        let new = round.to_string();
+        let read = async {
+            until("a follower shows the change", || value(&follower, "key").is_some_and(|found| found == new)).await;
+            let was_behind = value(&leader, "key").unwrap() != new;
+            leader.read_barrier(soon()).await.unwrap();
+            assert_eq!(value(&leader, "key").unwrap(), new);
+            was_behind
+        };
+        let (_, was_behind) = join(cluster.put("key", &new), read).await;
+        if was_behind {
+            return;
+        }
+    }
+    panic!("the leader was never behind its follower");
 }
 
 #[tokio::test(flavor = "multi_thread")]
