@@ -55,10 +55,15 @@ fn meets(folder: &File, name: &str, precondition: &Precondition) -> io::Result<b
     };
     let Precondition::Unchanged(expected) = precondition else { return Ok(false) };
 
-    // One byte more shows that the file has grown.
+    if file.metadata()?.len() != expected.size_bytes {
+        return Ok(false);
+    }
+    // No writer produces a file that is too large to be read, so it is still the same one.
+    let Some(expected_contents) = &expected.contents else { return Ok(true) };
+
     let mut contents = Vec::new();
-    file.take(expected.bytes.len() as u64 + 1).read_to_end(&mut contents)?;
-    Ok(contents == expected.bytes)
+    file.take(expected.size_bytes).read_to_end(&mut contents)?;
+    Ok(contents == *expected_contents)
 }
 
 fn open_archive(directory: &str) -> Result<File, String> {

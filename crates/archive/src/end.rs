@@ -1,7 +1,7 @@
-//! The file END, which says how far the log is archived. It is the only file whose contents change.
+//! The file END, which says how far the log is archived.
 //!
 //! The catalog's leader writes it, but a deposed leader may still be at work for a while. So each write is a compare-and-swap, and a
-//! late one cannot take back a moment that was offered for a restore.
+//! late one cannot replace what its writer has never seen.
 
 use cirrus_proto::internal::v1::ArchiveEnd;
 use cirrus_proto::{Failure, Reason};
@@ -10,16 +10,12 @@ use crate::Archive;
 use crate::store::{Precondition, Swap};
 
 const END: &str = "END";
-/// Conflicts only happen while the leader changes, so more than a few in a row have another cause.
-const ATTEMPTS_MAX: usize = 4;
 
-/// The contents of the file END before and after [`Archive::update_end`].
-#[derive(Debug)]
-pub struct EndUpdate {
-    /// Empty if the file was missing or damaged.
-    pub before: ArchiveEnd,
-    /// What was written.
-    pub after: ArchiveEnd,
+/// One version of the file END, for [`Archive::replace_end`].
+pub struct VersionedEnd {
+    /// Empty if the file is missing or damaged.
+    pub end: ArchiveEnd,
+    precondition: Precondition,
 }
 
 impl Archive {
@@ -33,40 +29,21 @@ impl Archive {
         self.read(END).await
     }
 
-    /// Records how far the log is archived. `change` gets the file's contents, which are empty if it is missing or damaged. If another
-    /// node has written the file in the meantime, `change` is called again with the new contents.
-    pub async fn update_end(&self, mut change: impl FnMut(ArchiveEnd) -> ArchiveEnd) -> Result<EndUpdate, Failure> {
-        for _ in 0..ATTEMPTS_MAX {
-            let (before, precondition) = self.end_for_update().await?;
-            let after = change(before.clone());
-            if self.compare_and_swap(END, precondition, after.clone()).await? == Swap::Done {
-                return Ok(EndUpdate { before, after });
-            }
-        }
-
-        let url = self.url();
-        let text = format!(
-            "{url}/{END}: {ATTEMPTS_MAX} conditional writes in a row were refused. Does the store support them (docs/backups.md)?"
-        );
-        Err(Failure::new(Reason::ArchiveUnavailable, text))
-    }
-
-    async fn end_for_update(&self) -> Result<(ArchiveEnd, Precondition), Failure> {
-        let file = match self.fetch(END).await {
-            Ok(Some(file)) => file,
-            Ok(None) => return Ok((ArchiveEnd::default(), Precondition::Absent)),
-            // It is too large to be compared.
-            Err(failure) if failure.reason == Reason::ArchiveDamaged => {
-                self.delete(&[END.to_owned()]).await?;
-                return Ok((ArchiveEnd::default(), Precondition::Absent));
-            }
-            Err(failure) => return Err(failure),
+    /// Reads the file END in order to replace it, even if it is damaged.
+    pub async fn versioned_end(&self) -> Result<VersionedEnd, Failure> {
+        let Some(file) = self.fetch(END).await? else {
+            return Ok(VersionedEnd { end: ArchiveEnd::default(), precondition: Precondition::Absent });
         };
 
-        let end = match self.decode(END, file.bytes.clone()).await {
+        let end = match self.decode(END, &file).await {
             Err(failure) if failure.reason == Reason::ArchiveDamaged => ArchiveEnd::default(),
             other => other?,
         };
-        Ok((end, Precondition::Unchanged(file)))
+        Ok(VersionedEnd { end, precondition: Precondition::Unchanged(file) })
+    }
+
+    /// Records how far the log is archived, unless the file has changed since `expected` was read.
+    pub async fn replace_end(&self, expected: VersionedEnd, end: ArchiveEnd) -> Result<Swap, Failure> {
+        self.compare_and_swap(END, expected.precondition, end).await
     }
 }

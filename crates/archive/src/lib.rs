@@ -33,11 +33,11 @@ mod tests;
 mod verify;
 
 pub use backups::{base_of, end_of, included_by};
-pub use end::EndUpdate;
+pub use end::VersionedEnd;
 pub use format::fuzz_file;
 pub use location::normal_url;
 pub use log::{ArchivedLog, SEGMENT_BYTES, SegmentName, small_end};
 pub use prune::Pruned;
 pub use restorable::{Restorable, Span};
-pub use store::{Archive, Stores};
+pub use store::{Archive, Stores, Swap};
 pub use verify::Verified;

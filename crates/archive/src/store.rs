@@ -64,7 +64,9 @@ pub(crate) struct Listed {
 
 /// A file as it was read.
 pub(crate) struct Fetched {
-    pub(crate) bytes: Bytes,
+    pub(crate) size_bytes: u64,
+    /// `None` if the file is too large to be one of ours.
+    pub(crate) contents: Option<Bytes>,
     version: UpdateVersion,
 }
 
@@ -76,7 +78,9 @@ pub(crate) enum Precondition {
 
 /// The outcome of a compare-and-swap.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Swap {
+#[must_use]
+pub enum Swap {
+    /// The file was written.
     Done,
     /// Another writer has changed the file, or is about to.
     Conflict,
@@ -207,7 +211,10 @@ impl Archive {
                 Err(object_store::Error::NotImplemented { .. }) => {
                     store.put(&path, file.into()).await.map(|_| Swap::Done)
                 }
-                Err(error) => Err(error),
+                Err(error) => {
+                    let source = format!("a conditional write failed (docs/backups.md): {error}").into();
+                    Err(object_store::Error::Generic { store: "store", source })
+                }
             }
         })
         .await
@@ -235,7 +242,7 @@ impl Archive {
         name: &str,
     ) -> Result<Option<M>, Failure> {
         let Some(file) = self.fetch(name).await? else { return Ok(None) };
-        self.decode(name, file.bytes).await.map(Some)
+        self.decode(name, &file).await.map(Some)
     }
 
     /// Reads a file without decoding it. Returns `None` if it is missing.
@@ -248,21 +255,29 @@ impl Archive {
             }
         });
         let Some(found) = found.await? else { return Ok(None) };
-        if found.meta.size > format::FILE_BYTES_MAX as u64 {
-            return Err(self.damaged(
-                name,
-                format!("has {} bytes, above the limit of {}", found.meta.size, format::FILE_BYTES_MAX),
-            ));
-        }
         let version = UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
-        let bytes = self.bounded(found.bytes()).await?;
-        Ok(Some(Fetched { bytes, version }))
+        let size_bytes = found.meta.size;
+        if size_bytes > format::FILE_BYTES_MAX as u64 {
+            return Ok(Some(Fetched { size_bytes, contents: None, version }));
+        }
+
+        let contents = self.bounded(found.bytes()).await?;
+        Ok(Some(Fetched { size_bytes, contents: Some(contents), version }))
     }
 
-    pub(crate) async fn decode<M: Message + Default + 'static>(&self, name: &str, file: Bytes) -> Result<M, Failure> {
+    pub(crate) async fn decode<M: Message + Default + 'static>(
+        &self,
+        name: &str,
+        file: &Fetched,
+    ) -> Result<M, Failure> {
+        let Some(contents) = file.contents.clone() else {
+            let problem = format!("has {} bytes, above the limit of {}", file.size_bytes, format::FILE_BYTES_MAX);
+            return Err(self.damaged(name, problem));
+        };
+
         let own_name = name.to_owned();
         let decoded =
-            threads::spawn_blocking(move || format::decode(&own_name, &file)).await.map_err(Failure::internal)?;
+            threads::spawn_blocking(move || format::decode(&own_name, &contents)).await.map_err(Failure::internal)?;
         decoded.map_err(|problem| self.damaged(name, problem))
     }
 

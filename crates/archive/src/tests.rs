@@ -7,10 +7,10 @@ use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::*;
 use cirrus_proto::v1::retention::Rule;
 use cirrus_proto::v1::{Retention, SlotRange};
-use futures::future::join_all;
+use futures::future::try_join_all;
 use object_store::memory::InMemory;
 
-use crate::{Archive, ArchivedLog, Span, Stores};
+use crate::{Archive, ArchivedLog, Span, Stores, Swap};
 
 async fn new_archive() -> (tempfile::TempDir, Archive) {
     let directory = tempfile::tempdir().unwrap();
@@ -39,7 +39,8 @@ fn reached(index: u64) -> ShardEnd {
 async fn write_end(archive: &Archive, indexes: &[u64], gaps: Vec<ArchiveGap>) {
     let shards = (1..).zip(indexes.iter().copied().map(reached)).collect();
     let end = ArchiveEnd { shards, gaps, until_ms: 0 };
-    archive.update_end(|_| end.clone()).await.unwrap();
+    let expected = archive.versioned_end().await.unwrap();
+    assert_eq!(archive.replace_end(expected, end).await.unwrap(), Swap::Done);
 }
 
 async fn spans(archive: &Archive) -> Vec<(u64, u64)> {
@@ -219,33 +220,52 @@ async fn a_write_never_fills_the_place_of_a_missing_mount() {
     assert!(!place.exists());
     // An empty directory is what remains of a mount.
     std::fs::create_dir(&place).unwrap();
-    let failure = archive.update_end(|end| end).await.unwrap_err();
+    let expected = archive.versioned_end().await.unwrap();
+    let failure = archive.replace_end(expected, ArchiveEnd::default()).await.unwrap_err();
     assert!(failure.message.contains("a b/ARCHIVE"), "{failure}");
     assert_eq!(std::fs::read_dir(&place).unwrap().count(), 0);
     std::fs::rename(&away, &place).unwrap();
     archive.write_segment(segment(0, 5)).await.unwrap();
 }
 
-fn one_ms_later(end: ArchiveEnd) -> ArchiveEnd {
-    ArchiveEnd { until_ms: end.until_ms + 1, ..end }
+fn end_at(until_ms: u64) -> ArchiveEnd {
+    ArchiveEnd { until_ms, ..ArchiveEnd::default() }
+}
+
+/// Lets one leader read the end, then its successor write `until_ms`, and then the first one write.
+async fn assert_late_write_is_refused(archive: &Archive, until_ms: u64) {
+    let of_deposed = archive.versioned_end().await.unwrap();
+    let of_successor = archive.versioned_end().await.unwrap();
+
+    assert_eq!(archive.replace_end(of_successor, end_at(until_ms)).await.unwrap(), Swap::Done);
+    assert_eq!(archive.replace_end(of_deposed, end_at(1)).await.unwrap(), Swap::Conflict);
+    assert_eq!(archive.required_end().await.unwrap(), end_at(until_ms));
 }
 
 #[tokio::test]
-async fn leaders_that_write_the_end_at_once_lose_no_update() {
+async fn a_late_write_does_not_set_the_end_back() {
     let (_directory, in_directory) = new_archive().await;
     let in_bucket = Stores::simulated(Arc::new(InMemory::new())).open("s3://bucket").await.unwrap();
 
     for archive in [in_directory, in_bucket] {
-        let mut acknowledged = 0;
-        for _ in 0..30 {
-            for outcome in join_all((0..3).map(|_| archive.update_end(one_ms_later))).await {
-                match outcome {
-                    Ok(_) => acknowledged += 1,
-                    Err(failure) => assert!(failure.message.contains("conditional writes"), "{failure}"),
-                }
-            }
-        }
-        assert_eq!(archive.required_end().await.unwrap().until_ms, acknowledged, "{}", archive.url());
+        // The file is missing at first.
+        assert_late_write_is_refused(&archive, 10).await;
+        assert_late_write_is_refused(&archive, 20).await;
+    }
+}
+
+#[tokio::test]
+async fn of_writers_that_race_in_a_directory_at_most_one_replaces_the_end() {
+    let (_directory, archive) = new_archive().await;
+
+    for until_ms in 1..=50 {
+        let versions = try_join_all((0..4).map(|_| archive.versioned_end())).await.unwrap();
+        let writes = versions.into_iter().map(|version| archive.replace_end(version, end_at(until_ms)));
+        let outcomes = try_join_all(writes).await.unwrap();
+
+        let winners = outcomes.iter().filter(|outcome| **outcome == Swap::Done).count();
+        let is_written = archive.end().await.unwrap() == Some(end_at(until_ms));
+        assert_eq!(winners, usize::from(is_written));
     }
 }
 
@@ -257,8 +277,7 @@ async fn a_damaged_end_is_replaced_and_a_crashed_writer_leaves_no_file() {
 
     for size_bytes in [0, 100, crate::format::FILE_BYTES_MAX as u64 + 1] {
         std::fs::File::create(place.join("END")).unwrap().set_len(size_bytes).unwrap();
-        archive.update_end(one_ms_later).await.unwrap();
-        assert_eq!(archive.required_end().await.unwrap().until_ms, 1);
+        assert_late_write_is_refused(&archive, 10).await;
     }
     assert!(!place.join("END#1").exists());
 }

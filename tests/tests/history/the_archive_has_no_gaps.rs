@@ -42,6 +42,19 @@ async fn wait_for_problem(client: &Client) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn on_s3_without_conditional_writes() -> TestResult {
+    let store = ObjectStore::start().await?;
+    let mut environment = store.environment.clone();
+    environment.push(("AWS_CONDITIONAL_PUT".to_owned(), "disabled".to_owned()));
+    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, environment, ..Default::default() }).await?;
+    let cirrus = cluster.command_line();
+
+    cirrus.json(&["backup", "create", URL]).await?;
+    assert_eq!(cirrus.json(&["backup", "verify"]).await?["backups"].to_string(), "[1]");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn on_s3_while_nodes_and_the_store_fail() -> TestResult {
     let store = ObjectStore::start().await?;
     let options = ClusterOptions { shards: 2, environment: store.environment.clone(), ..Default::default() };

@@ -77,7 +77,10 @@ impl Coordinator {
         }
         let interval = Duration::from_millis(self.cluster.layout().setting(&ARCHIVE_INTERVAL_MS));
         let age_max = if complete.is_some() { Duration::ZERO } else { interval };
-        self.coverage.record(&self.archiver, &reports.shards, age_max, || self.cluster.now_ms()).await?;
+        let Some(catalog) = self.archivers.led_shards().remove(&CATALOG_SHARD) else {
+            return Err(Failure::new(Reason::NotLeader, "this node no longer leads the catalog"));
+        };
+        self.coverage.record(&self.archiver, &reports.shards, age_max, &self.cluster, &catalog).await?;
         if let Some(manifest) = complete {
             return self.complete(target, manifest).await;
         }

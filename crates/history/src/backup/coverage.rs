@@ -6,15 +6,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cirrus_archive::EndUpdate;
+use cirrus_archive::Swap;
+use cirrus_cluster::{ClusterView, REQUEST_TIMEOUT};
 use cirrus_proto::internal::v1::{ArchiveEnd, ArchiveGap, RunningBackup, ShardArchiving, ShardEnd};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, ShardMap};
+use cirrus_replication::Shard;
 use tokio::time::Instant;
 
 use super::archiver::{Archiver, Restorable};
 use super::cut::AHEAD_MS_MAX;
 
 const GAPS_KEPT: usize = 1024;
+/// Writes of the file END only conflict while the leader changes. More conflicts in a row are shown to operators.
+const EXPECTED_CONFLICTS_MAX: u32 = 3;
 /// The time between two audits, unless something suggests a loss. It is longer for each shard, since a store may charge for listings.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 const AUDIT_INTERVAL_PER_SHARD: Duration = Duration::from_secs(1);
@@ -27,6 +31,8 @@ pub(super) struct Coverage {
     audits_at: Option<Instant>,
     /// The backup that the last audit has found to be necessary.
     remedy: Option<RunningBackup>,
+    /// The number of writes in a row that found the file END changed.
+    conflicts: u32,
 }
 
 impl Coverage {
@@ -41,7 +47,8 @@ impl Coverage {
         archiver: &Archiver,
         reports: &BTreeMap<u32, ShardArchiving>,
         age_max: Duration,
-        now_ms: impl Fn() -> u64,
+        cluster: &ClusterView,
+        catalog: &Shard,
     ) -> Result<(), Failure> {
         let is_current = |(end, written): &(ArchiveEnd, Instant)| {
             let is_known = |(shard_id, shard): (&u32, &ShardEnd)| {
@@ -53,15 +60,28 @@ impl Coverage {
             return Ok(());
         }
         let archive = archiver.checked().await?;
+        let stored = archive.versioned_end().await?;
         let known = self.end.as_ref().map(|(end, _)| end);
-        // The clock is read after the file. If the store is slow, an earlier reading would put the next leader's progress in the future.
-        let advance = |stored| advanced(without_future(merged(stored, known), now_ms()), reports);
-        let EndUpdate { before, after: end } = archive.update_end(advance).await?;
+        let combined = merged(stored.end.clone(), known);
+
+        // The clock is read after the file, which may take long. And only the current leader may take times back: for a deposed one,
+        // they may be its successor's progress.
+        let plausible = without_future(combined.clone(), cluster.now_ms());
+        if plausible != combined {
+            catalog.read_barrier(Instant::now() + REQUEST_TIMEOUT).await?;
+        }
+        let end = advanced(plausible, reports);
 
         // Either another leader has written the file, or the store has gone back in time.
-        if known != Some(&before) || end.gaps != before.gaps {
+        if known != Some(&stored.end) || end.gaps != stored.end.gaps {
             self.audits_at = None;
         }
+        if archive.replace_end(stored, end.clone()).await? == Swap::Conflict {
+            self.conflicts += 1;
+            return Err(conflict(archive.url(), self.conflicts));
+        }
+
+        self.conflicts = 0;
         if self.audits_at.is_some() && self.remedy.is_none() {
             archiver.restorable.lock().until_ms = end.reached_ms();
         }
@@ -93,6 +113,15 @@ impl Coverage {
         self.audits_at = Some(Instant::now() + AUDIT_INTERVAL + AUDIT_INTERVAL_PER_SHARD * shard_count);
         Ok(())
     }
+}
+
+/// Returns the failure for the last of `count` conflicts in a row. Either way, the next round tries again.
+fn conflict(url: &str, count: u32) -> Failure {
+    if count <= EXPECTED_CONFLICTS_MAX {
+        return Failure::new(Reason::NotLeader, format!("another leader has written {url}/END"));
+    }
+    let text = format!("{url}/END: {count} conditional writes in a row were refused (docs/backups.md)");
+    Failure::new(Reason::ArchiveUnavailable, text)
 }
 
 fn later(one: ShardEnd, other: ShardEnd) -> ShardEnd {
