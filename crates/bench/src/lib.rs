@@ -25,8 +25,8 @@
 //!
 //! `cirrus bench sql` fills a cluster with databases, and compares them with plain SQLite: see `sql.rs`.
 //!
-//! A request's path: [`workload`] creates it, [`load`] times it, a [`driver`] sends it to the target, [`recorder`] records how long it
-//! took, and [`report`] prints the results of all clients.
+//! A request's path: `workload` creates it, `load` times it, a `driver` sends it to the target, `recorder` records how long it
+//! took, and `report` prints the results of all clients.
 
 mod arguments;
 mod comparison;

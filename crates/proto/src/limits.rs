@@ -9,7 +9,7 @@ use crate::{Failure, Reason};
 /// If an import of a database has stored nothing for this long, its node is assumed to have failed, and another import may replace it.
 pub const IMPORT_ABANDONED_AFTER_MS: u64 = 10_000;
 
-/// The limits of one node. A request that exceeds a limit fails, and the [`Failure`](crate::Failure) names the limit and the actual size.
+/// The limits of one node. A request that exceeds a limit fails, and the [`Failure`] names the limit and the actual size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum length of a key, in bytes.
@@ -107,7 +107,7 @@ impl From<Limits> for CurrentLimits {
     }
 }
 
-/// The limits of databases and of requests to them. A request that exceeds a limit fails, and the [`Failure`](crate::Failure) names the
+/// The limits of databases and of requests to them. A request that exceeds a limit fails, and the [`Failure`] names the
 /// limit and, if it is known, the actual size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SqlLimits {

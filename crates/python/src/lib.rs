@@ -1,7 +1,7 @@
 //! The native part of the Python package `cirrus`, which makes the Rust client available to Python.
 //!
 //! This crate converts values and errors, waits for answers without holding Python's interpreter lock, and protects clients from `fork`.
-//! The package's public classes are in `python/cirrus`. Each of their methods creates a [`Request`] here, and waits for it.
+//! The package's public classes are in `python/cirrus`. Each of their methods creates a `Request` here, and waits for it.
 //!
 //! ```text
 //! db.get(key) ───────► Connection::get ─► Request ─► wait()            the calling thread runs it; Ctrl-C ends it

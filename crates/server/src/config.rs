@@ -81,7 +81,7 @@ pub struct ServerConfig {
     /// web page that uses any other name cannot access the node.
     #[serde(deserialize_with = "list_or_commas")]
     pub http_hosts: Vec<String>,
-    /// The origins of web pages on other servers that may call this node, such as "https://app.example".
+    /// The origins of web pages on other servers that may call this node, such as `https://app.example`.
     #[serde(deserialize_with = "list_or_commas")]
     pub http_origins: Vec<String>,
     /// The directory for the Raft log, the shards' state and the node's identity.

@@ -72,7 +72,7 @@ impl CpuBudget {
         self.exhausted.store(false, Relaxed);
     }
 
-    /// Whether the budget is used up. Once this is true, it remains true until the next [`start`](Self::start), so that a script cannot
+    /// Whether the budget is used up. Once this is true, it remains true until the next `start`, so that a script cannot
     /// escape by catching one interrupt's error with `pcall`.
     #[inline]
     pub fn is_exhausted(&self) -> bool {
