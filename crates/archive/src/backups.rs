@@ -5,8 +5,8 @@ use cirrus_proto::internal::v1::{Base, Chunk, Effect, LogCursor, Manifest, Shard
 use cirrus_proto::v1::Backup;
 use cirrus_proto::{Failure, Reason};
 
-use crate::Archive;
 use crate::listing::Listing;
+use crate::{Archive, Swap};
 
 pub(crate) const BACKUPS: &str = "backups";
 pub(crate) const BASES: &str = "bases";
@@ -106,9 +106,24 @@ impl Archive {
     }
 
     /// Completes a backup. Fails with ARCHIVE_DAMAGED if a file that it needs is missing. Fills in the manifest's `bytes`.
+    ///
+    /// An intact manifest never changes, since its moment has been offered for restores. If an earlier attempt has written one,
+    /// `manifest` becomes that one. Fails with NOT_LEADER if another leader writes it at the same time.
     pub async fn write_manifest(&self, manifest: &mut Manifest) -> Result<(), Failure> {
+        let name = manifest_name(manifest.number);
+        let (written, precondition) = self.read_for_swap(&name).await?;
+        if let Some(written) = written {
+            *manifest = written;
+            return Listing::new(self).check_complete(manifest).await.map(drop);
+        }
+
         manifest.bytes = Listing::new(self).check_complete(manifest).await?;
-        self.write(&manifest_name(manifest.number), manifest.clone()).await.map(drop)
+        match self.compare_and_swap(&name, precondition, manifest.clone()).await? {
+            Swap::Done => Ok(()),
+            Swap::Conflict => {
+                Err(Failure::new(Reason::NotLeader, format!("another leader writes {}/{name}", self.url())))
+            }
+        }
     }
 
     /// Writes consecutive pairs of one table as a chunk of a base, and returns the chunk's description.

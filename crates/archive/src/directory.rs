@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 
+use nix::dir::Dir;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, openat, renameat};
 use nix::sys::stat::{Mode, mkdirat};
@@ -15,11 +16,12 @@ use crate::store::{MARKER, Precondition, Swap};
 
 /// Creates or replaces the file `name` below `directory`, durably and in one step. Fails unless the directory has the file [`MARKER`].
 pub(crate) fn write(directory: &str, name: &str, bytes: &[u8]) -> Result<(), String> {
-    let root = open_archive(directory)?;
-    replace(&root, name, bytes).map_err(|error| format!("{directory}/{name}: {error}"))
+    let problem = |error: io::Error| format!("{directory}/{name}: {error}");
+    let (folder, file_name) = open_parent(open_archive(directory)?, name).map_err(problem)?;
+    StagedFile::write(&folder, file_name, bytes).and_then(StagedFile::commit).map_err(problem)
 }
 
-/// Like [`write()`], for a file directly in `directory`, and only if it meets the precondition.
+/// Like [`write()`], but only if the file meets the precondition.
 ///
 /// This takes no lock, since a writer that hangs would hold it. Instead, each writer stages its file, deletes what others have staged,
 /// compares, and renames. Of two writers, the one that stages later sees the other's file, either staged or renamed. So no rename can
@@ -31,11 +33,11 @@ pub(crate) fn compare_and_swap(
     bytes: &[u8],
 ) -> Result<Swap, String> {
     let problem = |error: io::Error| format!("{directory}/{name}: {error}");
-    let root = open_archive(directory)?;
+    let (folder, file_name) = open_parent(open_archive(directory)?, name).map_err(problem)?;
 
-    let staged = StagedFile::write(&root, name, bytes).map_err(problem)?;
-    staged.delete_rivals(directory).map_err(problem)?;
-    if !meets(&root, name, precondition).map_err(problem)? {
+    let staged = StagedFile::write(&folder, file_name, bytes).map_err(problem)?;
+    staged.delete_rivals().map_err(problem)?;
+    if !meets(&folder, file_name, precondition).map_err(problem)? {
         return Ok(Swap::Conflict);
     }
 
@@ -77,16 +79,16 @@ fn open(folder: &File, name: &str, flags: OFlag) -> io::Result<File> {
     Ok(openat(folder, name, flags | OFlag::O_CLOEXEC, Mode::from_bits_truncate(0o666))?.into())
 }
 
-fn replace(folder: &File, name: &str, bytes: &[u8]) -> io::Result<()> {
-    if let Some((first, rest)) = name.split_once('/') {
-        match mkdirat(folder, first, Mode::from_bits_truncate(0o777)) {
-            Ok(()) | Err(Errno::EEXIST) => replace(&open(folder, first, OFlag::O_DIRECTORY)?, rest, bytes)?,
-            Err(error) => return Err(error.into()),
-        }
-        // Even if the folder existed, whoever created it may not have synced its name yet.
-        return folder.sync_all();
+/// Opens the folder of a file below `root`, and creates it durably if it is missing. Also returns the file's name in that folder.
+fn open_parent(root: File, name: &str) -> io::Result<(File, &str)> {
+    let Some((first, rest)) = name.split_once('/') else { return Ok((root, name)) };
+    match mkdirat(&root, first, Mode::from_bits_truncate(0o777)) {
+        Ok(()) | Err(Errno::EEXIST) => {}
+        Err(error) => return Err(error.into()),
     }
-    StagedFile::write(folder, name, bytes)?.commit()
+    // Even if the folder existed, whoever created it may not have synced its name yet.
+    root.sync_all()?;
+    open_parent(open(&root, first, OFlag::O_DIRECTORY)?, rest)
 }
 
 /// A file under a temporary name. It is deleted when this is dropped, unless it was committed.
@@ -109,13 +111,14 @@ impl<'a> StagedFile<'a> {
     }
 
     /// Deletes the other files that are staged for the same name, so that they cannot be committed.
-    fn delete_rivals(&self, folder_path: &str) -> io::Result<()> {
+    fn delete_rivals(&self) -> io::Result<()> {
         let prefix = format!("{}#", self.final_name);
-        for entry in std::fs::read_dir(folder_path)? {
-            let name = entry?.file_name();
-            let is_rival = name.to_str().is_some_and(|name| name.starts_with(&prefix) && name != self.temporary_name);
+        for entry in Dir::from_fd(open(self.folder, ".", OFlag::O_DIRECTORY)?.into())? {
+            let entry = entry?;
+            let name = entry.file_name();
+            let is_rival = name.to_str().is_ok_and(|name| name.starts_with(&prefix) && name != self.temporary_name);
             if is_rival {
-                match unlinkat(self.folder, &*name, UnlinkatFlags::NoRemoveDir) {
+                match unlinkat(self.folder, name, UnlinkatFlags::NoRemoveDir) {
                     Ok(()) | Err(Errno::ENOENT) => {}
                     Err(error) => return Err(error.into()),
                 }

@@ -3,8 +3,8 @@
 //! The catalog's leader writes it, but a deposed leader may still be at work for a while. So each write is a compare-and-swap, and a
 //! late one cannot replace what its writer has never seen.
 
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::ArchiveEnd;
-use cirrus_proto::{Failure, Reason};
 
 use crate::Archive;
 use crate::store::{Precondition, Swap};
@@ -31,15 +31,8 @@ impl Archive {
 
     /// Reads the file END in order to replace it, even if it is damaged.
     pub async fn versioned_end(&self) -> Result<VersionedEnd, Failure> {
-        let Some(file) = self.fetch(END).await? else {
-            return Ok(VersionedEnd { end: ArchiveEnd::default(), precondition: Precondition::Absent });
-        };
-
-        let end = match self.decode(END, &file).await {
-            Err(failure) if failure.reason == Reason::ArchiveDamaged => ArchiveEnd::default(),
-            other => other?,
-        };
-        Ok(VersionedEnd { end, precondition: Precondition::Unchanged(file) })
+        let (end, precondition) = self.read_for_swap(END).await?;
+        Ok(VersionedEnd { end: end.unwrap_or_default(), precondition })
     }
 
     /// Records how far the log is archived, unless the file has changed since `expected` was read.

@@ -183,16 +183,30 @@ impl Archive {
         Ok(bytes)
     }
 
-    /// Writes a file at the top of the archive if it still meets the precondition.
+    /// Returns a file's message, unless it is missing or damaged, and the precondition for replacing just this version.
+    pub(crate) async fn read_for_swap<M: Message + Default + 'static>(
+        &self,
+        name: &str,
+    ) -> Result<(Option<M>, Precondition), Failure> {
+        let Some(file) = self.fetch(name).await? else { return Ok((None, Precondition::Absent)) };
+        let message = match self.decode(name, &file).await {
+            Err(failure) if failure.reason == Reason::ArchiveDamaged => None,
+            other => Some(other?),
+        };
+        Ok((message, Precondition::Unchanged(file)))
+    }
+
+    /// Writes a file if it still meets the precondition.
     pub(crate) async fn compare_and_swap(
         &self,
-        name: &'static str,
+        name: &str,
         precondition: Precondition,
         message: impl Message + 'static,
     ) -> Result<Swap, Failure> {
         let file = encode(name, message).await?;
         if self.is_directory {
-            return self.in_directory(move |path| directory::compare_and_swap(path, name, &precondition, &file)).await;
+            let name = name.to_owned();
+            return self.in_directory(move |path| directory::compare_and_swap(path, &name, &precondition, &file)).await;
         }
 
         let mode = match precondition {
@@ -246,7 +260,7 @@ impl Archive {
     }
 
     /// Reads a file without decoding it. Returns `None` if it is missing.
-    pub(crate) async fn fetch(&self, name: &str) -> Result<Option<Fetched>, Failure> {
+    async fn fetch(&self, name: &str) -> Result<Option<Fetched>, Failure> {
         let (store, path) = (self.store.clone(), self.path(name));
         let found = self.bounded(async move {
             match store.get(&path).await {
@@ -265,11 +279,7 @@ impl Archive {
         Ok(Some(Fetched { size_bytes, contents: Some(contents), version }))
     }
 
-    pub(crate) async fn decode<M: Message + Default + 'static>(
-        &self,
-        name: &str,
-        file: &Fetched,
-    ) -> Result<M, Failure> {
+    async fn decode<M: Message + Default + 'static>(&self, name: &str, file: &Fetched) -> Result<M, Failure> {
         let Some(contents) = file.contents.clone() else {
             let problem = format!("has {} bytes, above the limit of {}", file.size_bytes, format::FILE_BYTES_MAX);
             return Err(self.damaged(name, problem));

@@ -7,9 +7,10 @@ use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::*;
 use cirrus_proto::v1::retention::Rule;
 use cirrus_proto::v1::{Retention, SlotRange};
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use object_store::memory::InMemory;
 
+use crate::backups::manifest_name;
 use crate::{Archive, ArchivedLog, Span, Stores, Swap};
 
 async fn new_archive() -> (tempfile::TempDir, Archive) {
@@ -198,6 +199,7 @@ async fn a_backup_from_a_late_clock_is_not_used_for_moments_before_its_changes()
     back_up(&archive, 2, (3, 9), false).await;
     let mut late = Manifest { at_ms: 30, ..archive.manifest(2).await.unwrap() };
     late.shards[0].included = Some(LogCursor { clock_ms: 90, ..cursor(9) });
+    archive.delete(&[manifest_name(late.number)]).await.unwrap();
     archive.write_manifest(&mut late).await.unwrap();
     assert_eq!(archive.manifest_until(50).await.unwrap().number, 1);
 }
@@ -280,4 +282,22 @@ async fn a_damaged_end_is_replaced_and_a_crashed_writer_leaves_no_file() {
         assert_late_write_is_refused(&archive, 10).await;
     }
     assert!(!place.join("END#1").exists());
+}
+
+#[tokio::test]
+async fn all_leaders_that_complete_a_backup_get_the_same_moment() {
+    let (_directory, archive) = new_archive().await;
+    back_up(&archive, 1, (0, 2), false).await;
+    let first = archive.manifest(1).await.unwrap();
+    let complete = async |at_ms| {
+        let mut manifest = Manifest { number: 2, at_ms, ..first.clone() };
+        archive.write_manifest(&mut manifest).await.map(|()| manifest.at_ms).map_err(|failure| failure.reason)
+    };
+
+    let racing = join_all([21, 22, 23].map(&complete)).await;
+    let late = complete(24).await;
+
+    let stored = Ok(archive.manifest(2).await.unwrap().at_ms);
+    assert_eq!(late, stored);
+    assert!(racing.iter().all(|outcome| [stored, Err(Reason::NotLeader)].contains(outcome)), "{racing:?}");
 }

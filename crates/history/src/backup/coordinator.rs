@@ -115,13 +115,6 @@ impl Coordinator {
         let archive = self.archiver.checked().await?;
         let (archive_id, number, running) = (target.archive_id, target.last_number, target.running.unwrap_or_default());
         let numbers = archive.backup_numbers().await?;
-        // An earlier attempt may have written the manifest. Its moment has been offered since, so a later one must not replace it.
-        if numbers.contains(&number) {
-            match archive.manifest(number).await {
-                Err(failure) if failure.reason == Reason::ArchiveDamaged => {}
-                written => manifest = written?,
-            }
-        }
         let earlier = match numbers.into_iter().rfind(|earlier| *earlier < number) {
             // The earlier manifest only serves a figure for people, so damage to it must not stop new backups.
             Some(earlier) => archive.manifest(earlier).await.unwrap_or_default(),
