@@ -81,7 +81,7 @@ impl Archiver {
     }
 
     /// Returns what keeps the archive from having the present.
-    fn problems(&self) -> BTreeSet<String> {
+    pub(super) fn problems(&self) -> BTreeSet<String> {
         let Restorable { until_ms, interruption } = self.restorable.lock().clone();
         let after = if until_ms == 0 { String::new() } else { format!(" after {}", time_with_ms(until_ms)) };
         let interruption =

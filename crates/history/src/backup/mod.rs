@@ -32,7 +32,7 @@ use cirrus_replication::{Shard, StateView};
 use metrics::Unit;
 use tokio::time::Instant;
 
-use self::archiver::{Archivers, RETRY_PAUSE, Restorable, note};
+use self::archiver::{Archivers, RETRY_PAUSE, note};
 use self::base::BaseCopy;
 use self::coordinator::Coordinator;
 use self::log::LogArchiving;
@@ -104,8 +104,10 @@ impl BackupSupervisor {
             |at_ms: Option<u64>| at_ms.map_or(0, |at_ms| self.cluster.now_ms().saturating_sub(at_ms)) as f64 / 1000.0;
         let until_ms = archive.and_then(|target| {
             let archiver = self.archivers.archiver(target);
-            let Restorable { until_ms, interruption } = archiver.restorable.lock().clone();
-            let interrupted = interruption.map(|_| until_ms.max(target.last_completed_at_ms));
+            // The shards may go on archiving while nothing new becomes restorable. Only the catalog's leader knows that.
+            let restorable_ms = archiver.restorable.lock().until_ms.max(target.last_completed_at_ms);
+            let has_problem = self.cluster.leads_catalog() && !archiver.problems().is_empty();
+            let interrupted = (has_problem && restorable_ms > 0).then_some(restorable_ms);
             let shards = archiver.shards.lock();
             shards
                 .values()
