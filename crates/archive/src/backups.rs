@@ -38,7 +38,7 @@ pub fn included_by(shard: &ShardBackup) -> LogCursor {
 
 /// Returns the earliest moment for which a restore may begin at a backup. That is the backup's own time, unless a clock has gone back
 /// before it was made, so that it includes changes with later times.
-pub(crate) fn usable_from_ms(manifest: &Manifest) -> u64 {
+pub fn usable_from_ms(manifest: &Manifest) -> u64 {
     manifest.shards.iter().map(|shard| included_by(shard).clock_ms).fold(manifest.at_ms, u64::max)
 }
 

@@ -32,7 +32,7 @@ mod store;
 mod tests;
 mod verify;
 
-pub use backups::{base_of, end_of, included_by};
+pub use backups::{base_of, end_of, included_by, usable_from_ms};
 pub use end::VersionedEnd;
 pub use format::fuzz_file;
 pub use location::normal_url;

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cirrus_archive::Swap;
+use cirrus_archive::{Swap, usable_from_ms};
 use cirrus_cluster::{ClusterView, REQUEST_TIMEOUT};
 use cirrus_proto::internal::v1::{ArchiveEnd, ArchiveGap, RunningBackup, ShardArchiving, ShardEnd};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, ShardMap};
@@ -31,6 +31,8 @@ pub(super) struct Coverage {
     audits_at: Option<Instant>,
     /// The backup that the last audit has found to be necessary.
     remedy: Option<RunningBackup>,
+    /// The first moment that the newest backup restores. A clock that is behind can leave the archive's end before it.
+    restorable_from_ms: u64,
     /// The number of writes in a row that found the file END changed.
     conflicts: u32,
 }
@@ -69,6 +71,7 @@ impl Coverage {
         let plausible = without_future(combined.clone(), cluster.now_ms());
         if plausible != combined {
             catalog.read_barrier(Instant::now() + REQUEST_TIMEOUT).await?;
+            self.audits_at = None;
         }
         let end = advanced(plausible, reports);
 
@@ -82,7 +85,7 @@ impl Coverage {
         }
 
         self.conflicts = 0;
-        if self.audits_at.is_some() && self.remedy.is_none() {
+        if self.audits_at.is_some() && self.remedy.is_none() && end.reached_ms() >= self.restorable_from_ms {
             archiver.restorable.lock().until_ms = end.reached_ms();
         }
         self.end = Some((end, Instant::now()));
@@ -109,6 +112,7 @@ impl Coverage {
             tracing::warn!(url = archive.url(), problem, "the present cannot be restored until the next backup");
         }
         *archiver.restorable.lock() = Restorable { until_ms, interruption: found.interruption };
+        self.restorable_from_ms = newest.as_ref().map_or(0, usable_from_ms);
         let shard_count = newest.map_or(0, |newest| newest.shards.len() as u32);
         self.audits_at = Some(Instant::now() + AUDIT_INTERVAL + AUDIT_INTERVAL_PER_SHARD * shard_count);
         Ok(())
