@@ -287,6 +287,7 @@ async fn a_damaged_end_is_replaced_and_a_crashed_writer_leaves_no_file() {
 #[tokio::test]
 async fn all_leaders_that_complete_a_backup_get_the_same_moment() {
     let (_directory, archive) = new_archive().await;
+    archive.write_segment(segment(0, 2)).await.unwrap();
     back_up(&archive, 1, (0, 2), false).await;
     let first = archive.manifest(1).await.unwrap();
     let complete = async |at_ms| {
