@@ -16,6 +16,8 @@ try:
 except cirrus.Unavailable as error:
     print(error)
 
+# A shell starts background jobs with SIGINT ignored, and Python would leave it so.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 threading.Timer(0.5, os.kill, [os.getpid(), signal.SIGINT]).start()
 try:
     db.with_timeout(600).put("k", "v")
