@@ -20,7 +20,6 @@
 
 mod backups;
 mod directory;
-mod end;
 mod format;
 mod listing;
 mod location;
@@ -33,11 +32,10 @@ mod tests;
 mod verify;
 
 pub use backups::{base_of, end_of, included_by, usable_from_ms};
-pub use end::VersionedEnd;
 pub use format::fuzz_file;
 pub use location::normal_url;
 pub use log::{ArchivedLog, SEGMENT_BYTES, SegmentName, small_end};
 pub use prune::Pruned;
 pub use restorable::{Restorable, Span};
-pub use store::{Archive, Stores, Swap};
+pub use store::{Archive, Stores, Swap, VersionedEnd};
 pub use verify::Verified;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_machine::threads;
-use cirrus_proto::internal::v1::ArchiveMarker;
+use cirrus_proto::internal::v1::{ArchiveEnd, ArchiveMarker};
 use cirrus_proto::{Failure, Reason};
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use crate::{directory, format, location};
 
 pub(crate) const MARKER: &str = "ARCHIVE";
+const END: &str = "END";
 /// Time limit for one operation. A network file system may otherwise never answer.
 const OPERATION_BOUND: Duration = Duration::from_secs(120);
 /// Maximum number of operations of a process. This leaves most threads for blocking work to others.
@@ -60,6 +61,13 @@ pub(crate) struct Listed {
     /// Its path below the archive's URL.
     pub(crate) name: String,
     pub(crate) bytes: u64,
+}
+
+/// One version of the file END, for [`Archive::replace_end`].
+pub struct VersionedEnd {
+    /// Empty if the file is missing or damaged.
+    pub end: ArchiveEnd,
+    precondition: Precondition,
 }
 
 /// A file as it was read.
@@ -133,6 +141,28 @@ impl Archive {
             self.url
         );
         Failure::new(Reason::ArchiveUnavailable, text)
+    }
+
+    /// Returns how far the log is archived; `None` before the first entries are.
+    pub async fn end(&self) -> Result<Option<ArchiveEnd>, Failure> {
+        self.read_if_present(END).await
+    }
+
+    /// Like [`Archive::end`], for an archive that has a backup.
+    pub async fn required_end(&self) -> Result<ArchiveEnd, Failure> {
+        self.read(END).await
+    }
+
+    /// Reads the file END in order to replace it, even if it is damaged.
+    pub async fn versioned_end(&self) -> Result<VersionedEnd, Failure> {
+        let (end, precondition) = self.read_for_swap(END).await?;
+        Ok(VersionedEnd { end: end.unwrap_or_default(), precondition })
+    }
+
+    /// Records how far the log is archived, unless the file has changed since `expected` was read. A deposed leader may still be at
+    /// work for a while, and its late write must not replace what it has never seen.
+    pub async fn replace_end(&self, expected: VersionedEnd, end: ArchiveEnd) -> Result<Swap, Failure> {
+        self.compare_and_swap(END, expected.precondition, end).await
     }
 
     pub(crate) fn damaged(&self, name: &str, problem: impl std::fmt::Display) -> Failure {
