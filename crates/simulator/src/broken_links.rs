@@ -82,6 +82,7 @@ pub(crate) async fn check_all_serve(
 ) -> Result<()> {
     let ends = Instant::now() + bound;
     let first = *ids.first().context("no node should serve")?;
+    let has_accounts = token.is_some();
     let token = Token(token.map(|token| format!("Bearer {token}").parse()).transpose()?);
     let channel = |id| anyhow::Ok(connector.channel(&Endpoint::from_shared(format!("http://{}", address(id)))?));
     let mut cluster = ClusterClient::with_interceptor(channel(first)?, token.clone());
@@ -94,7 +95,8 @@ pub(crate) async fn check_all_serve(
             let put = PutRequest { key: key.into(), value: "value".into(), ..Default::default() };
             for is_pipelined in [false, true] {
                 let what = format!("a write to shard {} through node {id} (pipeline: {is_pipelined})", shard.shard_id);
-                writes.push(write_until(ends, client.clone(), put.clone(), is_pipelined, what));
+                let answered_within = answer_bound(is_pipelined && has_accounts);
+                writes.push(write_until(ends, answered_within, client.clone(), put.clone(), is_pipelined, what));
             }
         }
     }
@@ -114,15 +116,22 @@ impl Interceptor for Token {
     }
 }
 
+/// Returns how long a client may wait for an answer. Requests state no deadline, since gRPC's own timers would then answer for the node.
+fn answer_bound(may_meet_backpressure: bool) -> Duration {
+    let deadline = Duration::from_millis(ServerConfig::default().limits.deadline_default_ms);
+    // A node does not read a pipeline while other requests use up its account's share, and a deadline begins when its request is read.
+    let unread_for = if may_meet_backpressure { deadline } else { Duration::ZERO };
+    unread_for + deadline + ANSWER_DELAY_MAX
+}
+
 async fn write_until(
     ends: Instant,
+    answered_within: Duration,
     mut client: KeyValueClient<InterceptedService<Channel, Token>>,
     put: PutRequest,
     is_pipelined: bool,
     what: String,
 ) -> Result<()> {
-    // The requests state no deadline, since gRPC's own timers would then answer for the node.
-    let answered_within = Duration::from_millis(ServerConfig::default().limits.deadline_default_ms) + ANSWER_DELAY_MAX;
     loop {
         let answer = timeout(answered_within, write(&mut client, put.clone(), is_pipelined)).await;
         let answer = answer.with_context(|| format!("{what} was not answered by its deadline"))?;
