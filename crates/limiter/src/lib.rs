@@ -1,0 +1,24 @@
+//! Shares whatever a node has only so much of, such as streams, places in a queue, or bytes, among accounts and users.
+//!
+//! A [`Limiter`] gives a [`Tenant`] a [`Permit`], or refuses at once. Shares follow what is free, so that nobody has to know how many
+//! tenants there are:
+//!
+//! - An account, or a user without one, gets about three quarters of what it finds free.
+//! - A user within an account gets about a quarter of what its account could still get.
+//! - The last eighth is a reserve for tenants who hold nothing. An account's users get at most half of it, since it can invent users.
+//!
+//! If accounts come one after the other, and take all that they can of 64 permits:
+//!
+//! | account | finds free | gets | is stopped by |
+//! | --- | --- | --- | --- |
+//! | first | 64 | 48 | its three quarters |
+//! | second | 16 | 8 | the reserve |
+//! | third to tenth | 8 to 1 | 1 each | the reserve |
+
+mod holdings;
+mod limiter;
+mod shares;
+mod tenant;
+
+pub use limiter::{Limiter, Permit};
+pub use tenant::Tenant;

@@ -1,0 +1,41 @@
+//! The law by which a capacity is shared. The crate's introduction has an example.
+
+use crate::holdings::Held;
+
+/// A tenant may hold this many times what it leaves free, which is three quarters of what it has found.
+const HELD_PER_FREE: usize = 3;
+/// The same for an account whose user asks for its first permit: fifteen sixteenths.
+const HELD_PER_FREE_FOR_NEW_USER: usize = 15;
+/// One of this many permits is reserved for tenants who hold nothing.
+const CAPACITY_PER_RESERVE: usize = 8;
+
+/// Who has used up its share.
+pub(crate) struct Exceeded {
+    pub(crate) who: &'static str,
+    pub(crate) held: usize,
+}
+
+/// Decides whether a tenant gets one more permit, after which `free` would be left.
+pub(crate) fn check(held: Held, free: usize, capacity: usize) -> Result<(), Exceeded> {
+    let reserve = capacity / CAPACITY_PER_RESERVE;
+    let share = if free < reserve { 0 } else { free.saturating_mul(HELD_PER_FREE) };
+
+    match (held.account, held.user) {
+        (None, None) => Ok(()),
+        (None, Some(user)) => at_most("the user", user, share),
+        (Some(account), None) => at_most("the caller's account", account, share),
+        (Some(account), Some(0)) => {
+            let share = if free < reserve / 2 { 0 } else { free.saturating_mul(HELD_PER_FREE_FOR_NEW_USER) };
+            at_most("the caller's account", account, share)
+        }
+        (Some(account), Some(user)) => {
+            // Each permit that the account takes also lowers its share.
+            let left_to_account = share.saturating_sub(account) / (HELD_PER_FREE + 1);
+            at_most("the token's user", user, left_to_account / HELD_PER_FREE)
+        }
+    }
+}
+
+fn at_most(who: &'static str, held: usize, share: usize) -> Result<(), Exceeded> {
+    if held > share { Err(Exceeded { who, held }) } else { Ok(()) }
+}

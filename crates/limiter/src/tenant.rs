@@ -1,0 +1,47 @@
+//! Says for whom a permit counts.
+
+use std::hash::{BuildHasher as _, Hash};
+use std::num::NonZeroU64;
+use std::sync::LazyLock;
+
+use cirrus_proto::internal::v1::Caller;
+use hashbrown::DefaultHashBuilder;
+
+/// The hash of an account's or a user's name. It is seeded randomly, so that nobody can choose a name that counts for somebody else.
+pub(crate) type Id = NonZeroU64;
+
+/// The account and the user for whom a permit counts. It is valid only in this process.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Tenant {
+    pub(crate) account: Option<Id>,
+    pub(crate) user: Option<Id>,
+}
+
+impl Tenant {
+    /// Nobody in particular, as in a cluster without accounts. Only the limiter's capacity applies.
+    pub const NONE: Tenant = Tenant { account: None, user: None };
+    /// All who use open methods without logging in. Together they have the share of one account.
+    pub const UNAUTHENTICATED: Tenant = Tenant { account: Some(Id::MIN), user: None };
+
+    /// Returns the caller's account, and its user if the token reaches only one. Deriving more tokens gains no further share.
+    #[inline]
+    pub fn of_caller(caller: &Caller) -> Tenant {
+        let Some(account) = caller.share_id() else {
+            return Tenant::NONE;
+        };
+        let user = (!caller.only_user.is_empty()).then(|| id_of((account, &caller.only_user)));
+        Tenant { account: Id::new(account), user }
+    }
+
+    /// Returns the user whose data is worked on, whoever asks. The empty name gives [`Tenant::NONE`].
+    #[inline]
+    pub fn of_user(name: &[u8]) -> Tenant {
+        Tenant { account: None, user: (!name.is_empty()).then(|| id_of(name)) }
+    }
+}
+
+#[inline]
+fn id_of(name: impl Hash) -> Id {
+    static HASHER: LazyLock<DefaultHashBuilder> = LazyLock::new(DefaultHashBuilder::default);
+    Id::new(HASHER.hash_one(name)).unwrap_or(Id::MAX)
+}

@@ -1,0 +1,96 @@
+//! Nobody gets everything, and a newcomer gets something.
+#![allow(clippy::unwrap_used)]
+
+use cirrus_limiter::{Limiter, Permit, Tenant};
+use cirrus_proto::Reason;
+use cirrus_proto::internal::v1::Caller;
+use proptest::prelude::*;
+
+fn user(number: usize) -> Tenant {
+    Tenant::of_user(format!("user{number}").as_bytes())
+}
+
+fn account(number: usize) -> Tenant {
+    Tenant::of_caller(&Caller::account(&format!("account{number}")))
+}
+
+fn user_of_shop(number: usize) -> Tenant {
+    Tenant::of_caller(&Caller { only_user: format!("user{number}").into(), ..Caller::account("shop") })
+}
+
+fn take_all(limiter: &Limiter, tenant: Tenant) -> Vec<Permit> {
+    std::iter::from_fn(|| limiter.try_acquire(tenant).ok()).collect()
+}
+
+#[test]
+fn a_tenant_gets_three_quarters_and_leaves_the_reserve() {
+    for tenant in [user, account] {
+        let limiter = Limiter::new("scans", 64);
+        let taken: Vec<_> = (0..11).map(|number| take_all(&limiter, tenant(number))).collect();
+        assert_eq!(taken.iter().map(Vec::len).collect::<Vec<_>>(), [48, 8, 1, 1, 1, 1, 1, 1, 1, 1, 0]);
+    }
+}
+
+#[test]
+fn tiny_capacities_are_shared() {
+    for (capacity, share) in [(0, 0), (1, 1), (2, 1), (4, 3)] {
+        assert_eq!(take_all(&Limiter::new("scans", capacity), user(1)).len(), share);
+    }
+}
+
+#[test]
+fn greedy_users_leave_permits_for_their_accounts_other_users() {
+    for (capacity, greedy) in [(4, 2), (16, 8), (256, 50)] {
+        let limiter = Limiter::new("watchers", capacity);
+        let taken: Vec<_> = (1..=greedy).map(|number| take_all(&limiter, user_of_shop(number))).collect();
+        assert!(taken[0].len() <= capacity / 4);
+        assert!(limiter.try_acquire(user_of_shop(0)).is_ok(), "{capacity}");
+    }
+}
+
+#[test]
+fn an_account_leaves_permits_for_the_others_however_many_users_it_invents() {
+    let limiter = Limiter::new("scans", 100);
+    let _taken: Vec<_> = (0..1000).map(|number| take_all(&limiter, user_of_shop(number))).collect();
+    assert!(limiter.try_acquire(account(1)).is_ok());
+}
+
+#[test]
+fn a_refusal_names_the_limit_and_takes_no_room() {
+    let limiter = Limiter::new("scans", 2);
+    let _taken = take_all(&limiter, Tenant::NONE);
+    let _own = limiter.acquire_beyond_limit();
+
+    let failure = limiter.try_acquire(Tenant::NONE).err().unwrap();
+    assert_eq!(failure.reason, Reason::TooManyRequests);
+    assert_eq!(failure.metadata["limit"], "2");
+    assert_eq!(failure.metadata["actual"], "4");
+    assert_eq!(limiter.in_use(), 3);
+}
+
+proptest! {
+    #[test]
+    fn fewer_tenants_than_the_reserve_never_lock_a_newcomer_out(
+        capacity in 16..400_usize,
+        steps in prop::collection::vec((0..100_usize, 0..400_usize), 0..100),
+    ) {
+        let limiter = Limiter::new("scans", capacity);
+        let share_at_first = take_all(&limiter, user(0)).len();
+        let tenants = capacity / 8 - 1;
+        let mut held: Vec<Vec<Permit>> = (0..tenants).map(|_| Vec::new()).collect();
+
+        for (number, kept) in steps {
+            let number = number % tenants;
+            let tenant = [user, account][number % 2](number);
+            held[number].extend(take_all(&limiter, tenant));
+            held[number].truncate(kept);
+
+            prop_assert!(held[number].len() <= share_at_first);
+            prop_assert_eq!(limiter.in_use(), held.iter().map(Vec::len).sum::<usize>());
+            prop_assert!(limiter.try_acquire(user(tenants)).is_ok());
+        }
+
+        drop(held);
+        prop_assert_eq!(take_all(&limiter, user(0)).len(), share_at_first);
+    }
+}
