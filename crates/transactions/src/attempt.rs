@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_cluster::{Router, unexpected};
-use cirrus_engine::transactions::{RemoteData, Replay};
+use cirrus_engine::transactions::{Contested, RemoteData, Replay};
 use cirrus_engine::{Cost, Space, describe};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Age, Lock, LockReceipt, Locked, reply};
@@ -44,6 +44,7 @@ pub(crate) struct Attempt<'a> {
     handover: &'a Handover,
     limits: Limits,
     age: Age,
+    contested: &'a Contested,
     transaction: OpenTransaction,
     remote: Arc<RemoteData>,
     shards: BTreeSet<u32>,
@@ -58,6 +59,7 @@ impl<'a> Attempt<'a> {
         home: &'a Shard,
         handover: &'a Handover,
         age: Age,
+        contested: &'a Contested,
         limits: Limits,
     ) -> Result<Self, Failure> {
         Ok(Attempt {
@@ -66,6 +68,7 @@ impl<'a> Attempt<'a> {
             handover,
             limits,
             age,
+            contested,
             transaction: OpenTransaction::new(home, rand::random::<u64>().max(1), age)?,
             remote: Arc::new(RemoteData::new(Replay { seed: rand::random(), now_ms: None })),
             shards: [home.id()].into(),
@@ -196,6 +199,7 @@ impl<'a> Attempt<'a> {
         for lock in locks.values_mut() {
             let Lock { slots, users, ranges, reads, .. } = std::mem::take(lock);
             *lock = Lock { slots, users, ranges, reads, ..shared.clone() };
+            self.contested.add_to(lock);
         }
         let deadline = self.round_deadline();
         let answers = join_all(locks.iter().map(|(shard_id, lock)| self.send(*shard_id, lock, deadline))).await;

@@ -1,10 +1,12 @@
 //! Takes the commands that need other shards from this node's executors, and tries each until it has an answer.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_cluster::{ClusterView, Router, Tasks};
 use cirrus_engine::describe;
+use cirrus_engine::transactions::Contested;
 use cirrus_proto::internal::v1::Age;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{CommandResult, Handover, Replication, Shard};
@@ -33,8 +35,8 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// Starts it. It should run for as long as any shard does. Each command keeps its place in its shard's mailbox, which bounds their
-    /// number.
+    /// Starts it. It should run for as long as any shard does. Each command keeps its place in its shard's scheduler, which bounds
+    /// their number.
     pub fn start(cluster: &Arc<ClusterView>, router: &Arc<Router>, replication: &Arc<Replication>, tasks: &Tasks) {
         describe_metrics();
         let coordinator = Arc::new(Coordinator {
@@ -104,18 +106,23 @@ impl Coordinator {
         unfinished: &mut Vec<Unfinished>,
     ) -> CommandResult {
         let mut first_locks = handover.needs.by_shard(&*self.router.shard_map()?);
+        let mut contested = Contested::default();
         loop {
-            let mut attempt = Attempt::open(&self.router, home, handover, age, self.cluster.limits())?;
-            let ending = attempt.run(std::mem::take(&mut first_locks), progress).await;
+            let mut attempt = Attempt::open(&self.router, home, handover, age, &contested, self.cluster.limits())?;
+            let ending = attempt.run(first_locks.clone(), progress).await;
             let mut closed = attempt.close();
             let (pause, doing) = match ending {
                 Ending::Answered(result) => {
                     unfinished.push(closed);
                     return *result;
                 }
-                Ending::Conflict(contested) => {
+                Ending::Conflict(lost) => {
                     progress.restart("conflict", None);
-                    first_locks.extend(contested.map(|contested| *contested));
+                    // The next attempt first waits where this one has lost, while it holds nothing that others need.
+                    first_locks = BTreeMap::new();
+                    if let Some((shard_id, lock)) = lost.map(|lost| *lost) {
+                        first_locks.insert(shard_id, contested.retry(lock));
+                    }
                     (Duration::ZERO, "it waited for locks".to_owned())
                 }
                 Ending::Unavailable(failure) => {

@@ -15,6 +15,7 @@
 //! - Only a Release drops a lock, and it applies its writes only if it finds a lock with one of its tokens.
 
 pub mod commits;
+mod contested;
 mod footprint;
 mod isolation;
 pub mod locks;
@@ -23,6 +24,7 @@ pub mod participant;
 mod read_ahead;
 mod remote_data;
 
+pub use self::contested::Contested;
 pub use self::footprint::{Footprint, lock_name_of_user};
 pub use self::isolation::{Blocked, Boundary, Interruption, Isolation};
 pub use self::needs::Needs;

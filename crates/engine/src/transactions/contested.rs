@@ -1,0 +1,84 @@
+//! What a transaction remembers of the Locks that it has lost, for its next attempts.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::{Lock, RemoteRead, Table};
+
+use super::footprint::lock_name;
+use crate::tables::database_keys::database_of_entry;
+
+/// The databases that a transaction has asked for in vain.
+///
+/// A transaction that has locked a user cannot wait for that user's database, since the SQL transaction there needs the user to commit. So
+/// later attempts ask for these databases together with their users.
+#[derive(Default)]
+pub struct Contested {
+    entry_keys: BTreeSet<Bytes>,
+}
+
+impl Contested {
+    /// Notes a Lock that has lost, and returns the one with which the next attempt begins.
+    pub fn retry(&mut self, mut lost: Lock) -> Lock {
+        // It may read the data of users that an earlier round has locked. Those locks are gone, and no value may be read without one.
+        let mut users: BTreeSet<Bytes> = lost.users.iter().cloned().collect();
+        for read in &lost.reads {
+            users.extend(user_of(read));
+            if read.table() == Table::Sql && read.end.is_none() && database_of_entry(&read.key).is_some() {
+                self.entry_keys.insert(read.key.clone());
+            }
+        }
+        lost.users = users.into_iter().collect();
+        lost
+    }
+
+    /// Adds the contested databases of the users that a Lock asks for.
+    pub fn add_to(&self, lock: &mut Lock) {
+        for key in &self.entry_keys {
+            let read = RemoteRead { table: Table::Sql.into(), key: key.clone(), ..RemoteRead::default() };
+            if user_of(&read).is_some_and(|user| lock.users.contains(&user)) && !lock.reads.contains(&read) {
+                lock.reads.push(read);
+            }
+        }
+    }
+}
+
+/// Returns the user whose lock a read needs; `None` for a range that is locked itself.
+fn user_of(read: &RemoteRead) -> Option<Bytes> {
+    match read.end {
+        Some(_) => Some(read.user.clone()).filter(|user| !user.is_empty()),
+        None => lock_name(read.table(), &read.key).map(|user| user.into_owned().into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::DatabaseId;
+    use crate::tables::database_keys::entry_key;
+
+    fn read(table: Table, key: impl Into<Bytes>) -> RemoteRead {
+        RemoteRead { table: table.into(), key: key.into(), ..RemoteRead::default() }
+    }
+
+    #[test]
+    fn a_new_attempt_reads_nothing_that_it_has_not_locked() {
+        let range = RemoteRead { end: Some("{cy|".into()), user: "cy".into(), ..read(Table::Data, "{cy}") };
+        let reads = vec![read(Table::Data, "{ada}balance"), read(Table::Data, "bob"), range];
+        let lost = Lock { users: vec!["bob".into()], reads, ..Lock::default() };
+        assert_eq!(Contested::default().retry(lost).users, ["ada", "bob", "cy"]);
+    }
+
+    #[test]
+    fn contested_databases_are_asked_for_with_their_user() {
+        let database = read(Table::Sql, entry_key(&DatabaseId::new(0, "ada", "notes")));
+        let mut contested = Contested::default();
+        contested.retry(Lock { reads: vec![database.clone()], ..Lock::default() });
+
+        for (user, expected) in [("ada", vec![database]), ("bob", vec![])] {
+            let mut lock = Lock { users: vec![user.into()], ..Lock::default() };
+            contested.add_to(&mut lock);
+            assert_eq!(lock.reads, expected);
+        }
+    }
+}
