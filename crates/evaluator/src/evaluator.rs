@@ -21,10 +21,10 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::CallResponse;
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_redis::Pace;
-use cirrus_replication::{Evaluated, Evaluator, Preparation, Prepared, Stopped, ThreadKind, Wait};
+use cirrus_replication::{Attempt, Evaluated, Evaluator, Outcome, Stopped, ThreadKind};
 
 use self::participant::Participant;
-use self::yielding::Attempt;
+use self::yielding::Yielding;
 use crate::calls::{CallContext, CallRunner};
 use crate::catalog::{self, CATALOG_SHARD, CatalogHandle, library_changes, rollouts, schedules, schemas};
 use crate::copies::{Gate, erasures_of};
@@ -33,9 +33,8 @@ use crate::databases::{Owner, Schemas, SqlCommands};
 use crate::rights::Rights;
 use crate::shares::{Shares, StoredBytes};
 
-/// A batch or a transaction leaves the runtime's thread if it has more values than this, or once it has read more bytes than this.
+/// A batch or a transaction leaves the runtime's thread if it has more values than this.
 const SHARED_VALUES_MAX: usize = 512;
-const SHARED_READ_BYTES_MAX: usize = 1 << 20;
 
 /// One shard's evaluator. It owns the shard's Luau VMs and open SQLite databases.
 pub(crate) struct ShardEvaluator {
@@ -48,11 +47,7 @@ pub(crate) struct ShardEvaluator {
     rights: Arc<Rights>,
     shares: Arc<Shares>,
     stored: Arc<StoredBytes>,
-    attempt: Attempt,
-    /// Number of commands so far that could have yielded.
-    sql_commands: u64,
-    /// The database for whose upgrade a call has just yielded.
-    slow_upgrade: Option<cirrus_sql::DatabaseId>,
+    yielding: Yielding,
 }
 
 impl ShardEvaluator {
@@ -69,9 +64,7 @@ impl ShardEvaluator {
             shares,
             stored,
             redis: None,
-            attempt: Attempt::default(),
-            sql_commands: 0,
-            slow_upgrade: None,
+            yielding: Yielding::default(),
         }
     }
 
@@ -81,12 +74,7 @@ impl ShardEvaluator {
     }
 
     #[deny(clippy::wildcard_enum_match_arm)]
-    fn run(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<Evaluated, Stopped> {
+    fn run(&mut self, command: &Command, transaction: &mut Transaction<'_>, thread: ThreadKind) -> Outcome {
         let Some(kind) = command.kind.as_ref() else {
             return Err(Failure::invalid_field("kind", "no command is set").into());
         };
@@ -126,10 +114,7 @@ impl ShardEvaluator {
             Kind::Redis(request) => {
                 let runner = self.redis.get_or_insert_default();
                 let pace = if thread == ThreadKind::Shared { Pace::Brief } else { Pace::Patient };
-                match crate::redis::run(runner, &self.rights, (command, request), transaction, pace) {
-                    Err(failure) if failure.reason == Reason::ResultTooLarge => return Err(Stopped::NeedsOwnThread),
-                    response => reply::Kind::Redis(response?),
-                }
+                reply::Kind::Redis(crate::redis::run(runner, &self.rights, (command, request), transaction, pace)?)
             }
             Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
             Kind::RemoveErased(request) => {
@@ -206,12 +191,7 @@ impl ShardEvaluator {
         Ok(reply::Kind::Done(pb::Done {}))
     }
 
-    fn admit_and_run(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<Evaluated, Stopped> {
+    fn admit_and_run(&mut self, command: &Command, transaction: &mut Transaction<'_>, thread: ThreadKind) -> Outcome {
         if let Admission::Repeat(reply) = sessions::admit(transaction, command)? {
             return Ok(Evaluated { reply: *reply, procedure: None });
         }
@@ -254,42 +234,25 @@ impl ShardEvaluator {
     }
 
     #[inline]
-    fn dispatch(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<Evaluated, Stopped> {
+    fn dispatch(&mut self, command: &Arc<Command>, transaction: &mut Transaction<'_>, attempt: Attempt) -> Outcome {
         let properties = describe(command).properties();
         if !properties.shards.include(self.shard_id) {
             return Err(Failure::internal(format!("shard {} does not evaluate this command", self.shard_id)).into());
         }
         // These commands bring the rights and the keys, so they cannot wait for them.
         let brings_rights = self.shard_id == CATALOG_SHARD || matches!(command.kind, Some(Kind::RequireCatalog(_)));
-        let must_be_brief = thread == ThreadKind::Shared && matches!(properties.cost, Cost::Values(_));
-        if must_be_brief {
-            transaction.limit_reads(SHARED_READ_BYTES_MAX);
+        if brings_rights && matches!(command.principal(), Principal::Cluster) {
+            self.run_unguarded(command, transaction, attempt.thread)
+        } else if yielding::may_yield(command) {
+            self.run_in_slice(command, transaction, attempt)
+        } else if matches!(command.kind, Some(Kind::Call(_))) {
+            self.run_call(command, transaction, attempt)
+        } else {
+            self.run_guarded(command, transaction, attempt)
         }
-        let outcome = match brings_rights && matches!(command.principal(), Principal::Cluster) {
-            true => self.run_unguarded(command, transaction, thread),
-            false if yielding::may_yield(command) => self.run_in_slice(command, transaction, thread),
-            false if matches!(command.kind, Some(Kind::Call(_))) => self.run_call(command, transaction, thread),
-            false => self.run_guarded(command, transaction, thread),
-        };
-        let was_cut_short =
-            |stopped: &Stopped| matches!(stopped, Stopped::Failed(failure) if failure.reason == Reason::ResultTooLarge);
-        if must_be_brief && outcome.as_ref().is_err_and(was_cut_short) {
-            return Err(Stopped::NeedsOwnThread);
-        }
-        outcome
     }
 
-    fn run_unguarded(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<Evaluated, Stopped> {
+    fn run_unguarded(&mut self, command: &Command, transaction: &mut Transaction<'_>, thread: ThreadKind) -> Outcome {
         match &command.kind {
             Some(Kind::Call(request)) if request.dry_run => {
                 Ok(evaluated(reply::Kind::Call(self.calls.dry_run(request, transaction, thread, &mut self.sql)?)))
@@ -300,41 +263,26 @@ impl ShardEvaluator {
 }
 
 impl Evaluator for ShardEvaluator {
-    fn evaluate(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<Evaluated, Stopped> {
-        // The executor leaves a wait if the command has met another obstacle as well.
-        self.take_wait();
+    fn evaluate(&mut self, command: &Arc<Command>, transaction: &mut Transaction<'_>, attempt: Attempt) -> Outcome {
         let start = transaction.savepoint();
         self.redis.iter_mut().for_each(|redis| redis.begin_command(transaction));
-        let evaluated = self.dispatch(command, transaction, thread);
+        let evaluated = self.dispatch(command, transaction, attempt);
         if let Some(redis) = &mut self.redis
             && evaluated.is_ok()
             && !transaction.is_discarded()
         {
             redis.end_command(transaction, start);
         }
-        self.attempt = Attempt::default();
-        if self.sql.gate.as_ref().is_some_and(|gate| gate.wait.is_some()) { Err(Stopped::Waits) } else { evaluated }
-    }
 
-    fn take_wait(&mut self) -> Option<Wait> {
-        self.sql.gate.as_mut()?.wait.take()
+        // A procedure may have caught the error with which the gate has ended its request.
+        match self.sql.gate.as_mut().and_then(|gate| gate.take_deferral(command)) {
+            Some(deferral) => Err(deferral.into()),
+            None => evaluated,
+        }
     }
 
     fn boundary(&self, head: &ShardHead) -> Result<Boundary, Failure> {
         self.catalog.boundary(self.shard_id, head)
-    }
-
-    fn preparation(&mut self, command: Arc<Command>) -> Preparation {
-        self.prepare(command)
-    }
-
-    fn resume(&mut self, prepared: Prepared, may_yield: bool) {
-        self.attempt = Attempt::after(prepared, may_yield);
     }
 
     fn sealed_for<'a>(&self, command: &'a Command, effect: &'a pb::Effect) -> Option<Cow<'a, [u8]>> {

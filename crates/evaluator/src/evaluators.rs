@@ -8,7 +8,7 @@ use std::sync::Arc;
 use cirrus_engine::Transaction;
 use cirrus_engine::sessions::{self, Admission};
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, FollowLocalLogsResponse, Query, QueryResult};
+use cirrus_proto::internal::v1::{Command, FollowLocalLogsResponse, Query};
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{CallCount, SqlDatabase};
@@ -30,7 +30,7 @@ use crate::databases;
 use crate::evaluator::ShardEvaluator;
 use crate::governor::{self, Governor, SuspensionSettings};
 use crate::pool::ReadPool;
-use crate::reads::{ReadCalls, Reader, SqlReads, stream_query};
+use crate::reads::{ReadCalls, ReadOutcome, Reader, SqlReads, stream_query};
 use crate::rights::{Rights, RightsSettings};
 use crate::shares::{Shares, StoredBytes};
 
@@ -148,11 +148,6 @@ impl Evaluators {
         &self.connections
     }
 
-    /// Returns what runs the changes to databases that are too large for an executor.
-    pub fn large_changes(&self) -> &LargeChanges {
-        &self.large_changes
-    }
-
     /// Returns the bytes that users have stored.
     pub fn stored(&self) -> &StoredBytes {
         &self.context.stored
@@ -190,7 +185,7 @@ impl Evaluators {
     ///
     /// # Errors
     /// The query's own errors; NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED.
-    pub async fn answer(&self, shard: &Shard, query: &Query, deadline: Instant) -> Result<QueryResult, Failure> {
+    pub async fn answer(&self, shard: &Shard, query: &Query, deadline: Instant) -> Result<ReadOutcome, Failure> {
         self.reader.answer(shard, query, deadline).await
     }
 

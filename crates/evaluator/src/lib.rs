@@ -33,10 +33,11 @@ mod token_bucket;
 
 pub use calls::read_recorder::READ_USERS_MAX;
 pub use calls::{CallId, LogSettings, last_of};
-pub use copies::{LargeChanges, SqlConnections};
+pub use copies::SqlConnections;
 pub use evaluators::{EvaluatorSettings, Evaluators};
 pub use governor::SuspensionSettings;
 pub use page_sweep::sweep_pages;
+pub use reads::ReadOutcome;
 pub use reads::{await_consistency, check_user, export_database};
 pub use rights::{Rights, RightsSettings};
 pub use shares::{Claim, Running, Shares, StoredBytes};

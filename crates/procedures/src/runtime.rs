@@ -231,8 +231,10 @@ impl Runtime {
         let was_killed = self.control.killed().load(Ordering::Relaxed);
         // If a call was stopped because other tasks must not wait for it or for the disk, or if its run is discarded, it will run again and
         // log the same lines, so do not write them now.
-        let needs_disk = access.fault.as_ref().is_some_and(|fault| fault.reason == Reason::Internal);
-        let moves = invocation.patience.is_some() && (budget.is_exhausted() || needs_disk);
+        let moves = invocation.patience.is_some() && (budget.is_exhausted() || access.fault.is_some());
+        if moves && !was_killed {
+            access.transaction.scheduling().request_own_thread();
+        }
         if was_killed || !(moves || access.transaction.is_discarded()) {
             access.log.release();
         }

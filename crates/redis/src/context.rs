@@ -69,6 +69,16 @@ impl<'a, 'v> Context<'a, 'v> {
         run(self, words)
     }
 
+    /// If other tasks wait for this thread, ends the run, and has the executor repeat it on the shard's own.
+    pub(crate) fn require_own_thread(&self) -> Result<()> {
+        let scheduling = self.tx.scheduling();
+        if scheduling.is_thread_shared() {
+            scheduling.request_own_thread();
+            return Err(cirrus_engine::deferred().into());
+        }
+        Ok(())
+    }
+
     /// Counts work.
     ///
     /// # Errors
@@ -76,6 +86,7 @@ impl<'a, 'v> Context<'a, 'v> {
     pub fn spend(&self, bytes: usize) -> Result<()> {
         self.work.set(self.work.get().saturating_add(bytes));
         if self.work.get() > self.work_max {
+            self.require_own_thread()?;
             return Err(Failure::too_large(
                 Reason::ResultTooLarge,
                 "what the request handles",

@@ -44,7 +44,7 @@ impl Scope for cirrus_engine::AnyKey {}
 pub enum Pace {
     /// Like `Brief`, but outside the executor, with a runner that is then dropped. Any failure means that the executor must run it.
     Read,
-    /// Other tasks wait for its thread. If it has a script or much work, it fails with RESULT_TOO_LARGE, and should be run again.
+    /// Other tasks wait for its thread. If it has a script or much work, it asks the scheduler for the shard's own thread.
     Brief,
     /// As long as the limits allow.
     Patient,
@@ -108,9 +108,8 @@ impl<S: Scripts> Runner<S> {
             let result = match outcome.inspect_err(|_| tx.rollback_to(before)) {
                 Ok(result) => result,
                 Err(Error::Failure(failure)) => match failure.reason {
-                    _ if pace == Pace::Read => return Err(*failure),
+                    _ if pace == Pace::Read || tx.scheduling().needs_own_thread() => return Err(*failure),
                     Reason::Internal | Reason::NotReady => return Err(*failure),
-                    Reason::ResultTooLarge if pace == Pace::Brief => return Err(*failure),
                     // Earlier units must not make it fail, so it begins the next request.
                     Reason::WriteSetTooLarge | Reason::ConditionFailed if !is_first => break,
                     _ => aborted(&Error::Failure(failure).into(), unit),
@@ -178,7 +177,10 @@ impl Unit<'_> {
                 .map(|key| self.token(cx, &cx.stored_key(key)))
                 .collect::<Result<Vec<_>>>()
                 .map(Reply::array),
-            (_, None) => Err(Failure::new(Reason::ResultTooLarge, "a script needs a thread of its own").into()),
+            (_, None) => {
+                cx.require_own_thread()?;
+                Err(Failure::internal("only the executor runs scripts").into())
+            }
             (_, Some(scripts)) => {
                 self.scope.check_scripts()?;
                 let (prefix, outcome) = (cx.prefix.clone(), scripts.run(cx, spec, words, &self.request.scripts));

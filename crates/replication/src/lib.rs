@@ -47,13 +47,16 @@ pub use health::disk_health::DiskHealth;
 pub use health::disk_space::ReadDiskUsage;
 pub use node::{Incarnation, Node};
 pub use replication::{MakeEvaluator, Replication, ReplicationConfig, WantedReplica};
-pub use shard::evaluation::is_final;
-pub use shard::evaluator::{Evaluated, Evaluator, Grant, Preparation, Prepared, Stopped, ThreadKind, Wait};
+pub use shard::batcher::is_final;
+pub use shard::evaluator::{
+    Attempt, Deferral, Evaluated, Evaluator, Outcome, Preparation, Stopped, ThreadKind, WaitLimit,
+};
 pub use shard::executor::TIMER_NOTICE_MS;
 pub use shard::load::Load;
-pub use shard::mailbox::{CommandResult, Executed};
+pub use shard::mailbox::{CommandResult, Executed, PipelineId};
+pub use shard::scheduler::LocalLock;
 pub use shard::transactions::{Contention, ContentionMeter, Handover, OpenTransaction, RunOutcome};
-pub use shard::{LeaderView, LogTail, Shard, ShardReport, Submitted};
+pub use shard::{LeaderView, LockOutcome, LogTail, Shard, ShardReport, Submitted};
 pub use state_view::{MemoryView, OwnedSnapshot, SnapshotView, StateView};
 pub use timing::Timing;
 pub use transport::backoff::Backoff;

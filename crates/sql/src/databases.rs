@@ -53,6 +53,7 @@ pub struct Databases {
     /// The same for each request that upgrades an existing database, if there is no `slice`.
     upgrade_slice: Option<Duration>,
     has_yielded: bool,
+    needed_staging: Staging,
     preparation: Preparation,
 }
 
@@ -100,6 +101,7 @@ impl Databases {
             slice: None,
             upgrade_slice: None,
             has_yielded: false,
+            needed_staging: Staging::Nothing,
             preparation: Preparation::None,
         })
     }
@@ -119,6 +121,16 @@ impl Databases {
     /// Whether a request of the command has failed only because its slice ended.
     pub fn has_yielded(&self) -> bool {
         self.has_yielded
+    }
+
+    /// Returns the work that the last request has left to its caller, as [`Request::staging`] allows. If there is any, ignore its error.
+    pub fn take_needed_staging(&mut self) -> Staging {
+        std::mem::take(&mut self.needed_staging)
+    }
+
+    fn defer(&mut self, needed: Staging) -> Failure {
+        self.needed_staging = needed;
+        cirrus_engine::deferred()
     }
 
     /// Begins to record the outcomes of requests, until [`Databases::take_prepared`].
@@ -169,14 +181,14 @@ impl Databases {
         self.spent = Spent::default();
         request.check(&self.limits)?;
         if request.staging == Staging::Request && request.is_vacuum() {
-            return Err(Staging::Request.needed());
+            return Err(self.defer(Staging::Request));
         }
         let before = live_entry(transaction, request.database)?;
         self.write(transaction, before.as_ref(), request).map_err(|failure| {
             let gets_more = before.is_some_and(|entry| self.limits.scaled_to(size_bytes(&entry)) != self.limits);
             match failure.reason {
                 Reason::SqlTimeout | Reason::SqlMemory if gets_more && request.staging == Staging::Request => {
-                    Staging::Request.needed()
+                    self.defer(Staging::Request)
                 }
                 _ => failure,
             }
@@ -195,7 +207,7 @@ impl Databases {
         if large <= request.staging
             && !evaluated.written.fits(id, &evaluated.entry, transaction.limits().write_set_bytes)
         {
-            return Err(large.needed());
+            return Err(self.defer(large));
         }
         let (generation, stored) =
             store(transaction, id, before, evaluated.entry, (&evaluated.written, evaluated.generation))?;
@@ -255,7 +267,7 @@ impl Databases {
         }
         let stored = request.schema.zip(before.as_ref()).filter(|_| request.staging >= Staging::Upgrade);
         if stored.is_some_and(|(schema, entry)| schema.needs_stored_upgrade(entry, now_ms)) {
-            return Err(Staging::Upgrade.needed());
+            return Err(self.defer(Staging::Upgrade));
         }
         self.read(reads, before.as_ref(), now_ms, request, parts)
     }
@@ -337,7 +349,7 @@ impl Databases {
         if let Some(schema) = schema {
             failure::recent(&entry, schema.version(), now_ms).map_or(Ok(()), Err)?;
             if request.staging >= Staging::Upgrade && schema.needs_large_upgrade(&entry, now_ms) {
-                return Err(Staging::Upgrade.needed());
+                return Err(self.defer(Staging::Upgrade));
             }
         }
         let basis = || Basis::new(request.database, before, schema.map(Schema::version));

@@ -37,7 +37,8 @@ pub struct Request<'a> {
     pub staging: Staging,
 }
 
-/// Work that is too large for a shard's executor, or for one log entry. A request that has such work fails, and says so.
+/// Work that is too large for a shard's executor, or for one log entry. A request that has such work ends without an effect, and
+/// [`Databases::take_needed_staging`](crate::Databases::take_needed_staging) names the work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Staging {
     /// Nothing: the ordinary limits apply.
@@ -47,22 +48,6 @@ pub enum Staging {
     Upgrade,
     /// Also the request's own statements.
     Request,
-}
-
-impl Staging {
-    const METADATA: &str = "staging";
-
-    /// Returns the work that a failed request needs.
-    pub fn needed_after(failure: &Failure) -> Staging {
-        let is_named =
-            |one: &Staging| failure.metadata.get(Self::METADATA).is_some_and(|name| *name == format!("{one:?}"));
-        let needed = [Staging::Upgrade, Staging::Request].into_iter().find(is_named);
-        needed.filter(|_| failure.reason == Reason::DatabaseBusy).unwrap_or_default()
-    }
-
-    pub(crate) fn needed(self) -> Failure {
-        Failure::new(Reason::DatabaseBusy, "a large change must be staged").with(Self::METADATA, format!("{self:?}"))
-    }
 }
 
 impl<'a> Request<'a> {

@@ -8,7 +8,7 @@ use cirrus_cluster::{Router, unexpected};
 use cirrus_engine::transactions::{Contested, RemoteData, Replay};
 use cirrus_engine::{Cost, Space, describe};
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Age, Lock, LockReceipt, Locked, reply};
+use cirrus_proto::internal::v1::{Lock, LockReceipt, Locked, reply};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{CommandResult, Handover, OpenTransaction, RunOutcome, Shard};
@@ -43,7 +43,6 @@ pub(crate) struct Attempt<'a> {
     home: &'a Shard,
     handover: &'a Handover,
     limits: Limits,
-    age: Age,
     contested: &'a Contested,
     transaction: OpenTransaction,
     remote: Arc<RemoteData>,
@@ -58,7 +57,6 @@ impl<'a> Attempt<'a> {
         router: &'a Router,
         home: &'a Shard,
         handover: &'a Handover,
-        age: Age,
         contested: &'a Contested,
         limits: Limits,
     ) -> Result<Self, Failure> {
@@ -67,9 +65,8 @@ impl<'a> Attempt<'a> {
             home,
             handover,
             limits,
-            age,
             contested,
-            transaction: OpenTransaction::new(home, rand::random::<u64>().max(1), age)?,
+            transaction: OpenTransaction::new(home, rand::random::<u64>().max(1))?,
             remote: Arc::new(RemoteData::new(Replay { seed: rand::random(), now_ms: None })),
             shards: [home.id()].into(),
             receipts: Vec::new(),
@@ -189,7 +186,7 @@ impl<'a> Attempt<'a> {
         }
         let shared = Lock {
             transaction_id: self.transaction.id(),
-            age: Some(self.age),
+            age: Some(self.handover.age()),
             home_slot: self.handover.home_slot,
             may_wait: self.receipts.is_empty() && locks.len() == 1,
             needs_space: describe(self.handover.command()).properties().space == Space::Needed,

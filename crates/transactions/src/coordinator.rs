@@ -7,7 +7,6 @@ use std::time::Duration;
 use cirrus_cluster::{ClusterView, Router, Tasks};
 use cirrus_engine::describe;
 use cirrus_engine::transactions::Contested;
-use cirrus_proto::internal::v1::Age;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{CommandResult, Handover, Replication, Shard};
 use futures::future::join_all;
@@ -82,7 +81,6 @@ impl Coordinator {
         unfinished: &mut Vec<Unfinished>,
     ) -> CommandResult {
         let (deadline, user) = (handover.deadline(), describe(handover.command()).scope().user());
-        let age = Age { began_at_ms: handover.needs.now_ms, tie_breaker: rand::random::<u64>().max(1) };
         let mut ticket = (!user.is_empty()).then(|| self.queue.join(user));
         if let Some(ticket) = ticket.as_mut().filter(|ticket| !ticket.has_turn()) {
             home.contention_meter().note_wait(user);
@@ -90,7 +88,7 @@ impl Coordinator {
             waited.map_err(|_| late("it waited for other transactions of its user"))?;
             progress.step("wait", || "for earlier transactions of the same user".to_owned());
         }
-        let attempts = self.try_until_deadline(home, handover, age, progress, unfinished);
+        let attempts = self.try_until_deadline(home, handover, progress, unfinished);
         match ticket {
             Some(ticket) => ticket.hold_during(attempts).await,
             None => attempts.await,
@@ -101,14 +99,13 @@ impl Coordinator {
         &self,
         home: &Shard,
         handover: &Handover,
-        age: Age,
         progress: &mut Progress,
         unfinished: &mut Vec<Unfinished>,
     ) -> CommandResult {
         let mut first_locks = handover.needs.by_shard(&*self.router.shard_map()?);
         let mut contested = Contested::default();
         loop {
-            let mut attempt = Attempt::open(&self.router, home, handover, age, &contested, self.cluster.limits())?;
+            let mut attempt = Attempt::open(&self.router, home, handover, &contested, self.cluster.limits())?;
             let ending = attempt.run(first_locks.clone(), progress).await;
             let mut closed = attempt.close();
             let (pause, doing) = match ending {

@@ -72,7 +72,7 @@ impl Database {
     }
 
     /// Begins a transaction that spans requests. The database's other writers wait for it. It fails with TRANSACTION_ABORTED, and writes
-    /// nothing, after a failover, or if it is idle for 5 s (the default).
+    /// nothing, after a failover, or if it is idle for a minute, or for 5 s (the default) while another writer waits.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {

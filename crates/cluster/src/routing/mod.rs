@@ -20,15 +20,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use cirrus_engine::{slots_of_command, slots_of_query};
-use cirrus_evaluator::{Claim, Evaluators, Running};
+use cirrus_evaluator::{Claim, Evaluators, ReadOutcome, Running};
 use cirrus_proto::internal::v1::{
     Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, ReadCall, Reply, command, execute_request,
     execute_response, query, query_result, reply,
 };
-use cirrus_proto::v1::ReadConsistency;
+use cirrus_proto::v1::{ReadConsistency, SqlRunRequest};
 use cirrus_proto::{CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Reason, ShardMap, feature_level};
-use cirrus_replication::{Executed, Node, Recipient, Replication, Shard, Submitted};
-use cirrus_sql::Staging;
+use cirrus_replication::{Executed, Node, PipelineId, Recipient, Replication, Shard, Submitted};
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::time::Instant;
@@ -76,7 +75,7 @@ pub enum Route {
 /// A command in its shard's mailbox.
 pub struct Queued {
     submitted: Submitted,
-    _running: Running,
+    running: Running,
 }
 
 impl Queued {
@@ -85,7 +84,7 @@ impl Queued {
     /// # Errors
     /// Like [`Submitted::outcome`].
     pub async fn outcome(self) -> Result<Executed, Failure> {
-        self.submitted.outcome().await
+        self.submitted.outcome_holding(self.running).await
     }
 }
 
@@ -126,19 +125,25 @@ impl Router {
         self.replication.shard(shard_id).filter(|shard| shard.leads())
     }
 
-    /// If this node leads the shard, queues a command there immediately, so that one caller's commands keep their order. Otherwise returns
+    /// If this node leads the shard, queues a command there immediately, so that a pipeline's commands keep their order. Otherwise returns
     /// `None`, and the caller must use [`Self::command`] instead.
     ///
     /// # Errors
     /// Like [`Shard::submit`]; PROCEDURE_SUSPENDED, LIBRARY_BUDGET_EXCEEDED.
-    pub fn submit(&self, shard_id: u32, command: Arc<Command>, deadline: Instant) -> Option<Result<Queued, Failure>> {
+    pub fn submit(
+        &self,
+        shard_id: u32,
+        command: Arc<Command>,
+        deadline: Instant,
+        pipeline: PipelineId,
+    ) -> Option<Result<Queued, Failure>> {
         let shard = self.local_leader(shard_id)?;
         let admitted =
             self.cluster.check_not_restoring(Some(&command)).and_then(|()| self.evaluators.admit(&shard, &command));
         Some(admitted.and_then(|()| {
-            let _running =
+            let running =
                 self.evaluators.shares().enter_now(Claim::of_command(&command), &self.evaluators.rights().policy())?;
-            Ok(Queued { submitted: shard.submit(command, deadline)?, _running })
+            Ok(Queued { submitted: shard.submit(command, deadline, Some(pipeline))?, running })
         }))
     }
 
@@ -194,8 +199,10 @@ impl Router {
         self.evaluators.admit(shard, &command)?;
         self.evaluators.entry_applied(&command, deadline).await?;
         let (shares, policy) = (self.evaluators.shares(), self.evaluators.rights().policy());
-        let _running = match &command.kind {
-            Some(command::Kind::SqlRun(_)) => return self.run_on_copy(shard, &command, deadline).await,
+        let running = match &command.kind {
+            Some(command::Kind::SqlRun(request)) => {
+                return self.run_on_connection(shard, &command, request, deadline).await;
+            }
             // An import that has begun must end before its deadline. Its sender pays afterwards.
             Some(command::Kind::SqlImport(part)) if part.first_page > 1 => None,
             // It has had its turn as a query. The debt from that run must not keep it from ever finishing.
@@ -212,28 +219,20 @@ impl Router {
                 applied_index: 0,
             }));
         }
-        match shard.execute(command.clone(), deadline).await {
-            Err(failure) if Staging::needed_after(&failure) == Staging::Request => {
-                self.run_on_copy(shard, &command, deadline).await
-            }
-            outcome => outcome.map(Routed::anywhere),
-        }
+        shard.execute_holding(command, deadline, running).await.map(Routed::anywhere)
     }
 
-    /// On the leader: runs SQL on a private copy of its database.
-    fn run_on_copy<'a>(
+    /// On the leader: runs a statement of a client's SQL connection, which sends commands of its own.
+    fn run_on_connection<'a>(
         &'a self,
         shard: &'a Arc<Shard>,
         command: &'a Command,
+        request: &'a SqlRunRequest,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Routed<Executed>, Failure>> {
         Box::pin(async move {
-            let kind = match &command.kind {
-                Some(command::Kind::SqlRun(request)) => reply::Kind::SqlRun(Box::new(
-                    self.evaluators.sql_connections().run(shard, command, request, deadline).await?,
-                )),
-                _ => self.evaluators.large_changes().execute(shard, command, deadline).await?,
-            };
+            let response = self.evaluators.sql_connections().run(shard, command, request, deadline).await?;
+            let kind = reply::Kind::SqlRun(Box::new(response));
             Ok(Routed::anywhere(Executed { reply: Reply { kind: Some(kind) }, applied_index: 0 }))
         })
     }
@@ -284,31 +283,29 @@ impl Router {
         let is_here = |shard: &Shard| may_read(shard, consistency);
         loop {
             let attempt = match self.route(shard_id, deadline, may_forward, is_here).await? {
-                Route::Here(shard) => {
-                    let answer = self.evaluators.answer(&shard, query, deadline).await;
-                    answer.map(|value| Routed { value, leader_address: None })
-                }
+                Route::Here(shard) => match self.evaluators.answer(&shard, query, deadline).await {
+                    Ok(ReadOutcome::Done(value)) => Ok(Routed::anywhere(value)),
+                    Ok(ReadOutcome::Deferred) => break,
+                    Err(failure) => Err(failure),
+                },
                 Route::Leader(leader) => self.forward_query(leader, shard_id, query, deadline).await,
             };
             match attempt {
                 Ok(result) => return Ok(result),
-                Err(failure) if failure.reason == Reason::CrossShard => {
-                    return self.read_in_transaction(shard_id, query, failure, deadline, may_forward).await;
-                }
                 Err(failure) if failure.shard_count_after_split().is_some() && may_forward => {
                     shard_id = self.follow_split(shard_id, slots_of_query(query), failure, deadline).await?;
                 }
                 Err(failure) => self.pause_before_retry(shard_id, failure, deadline, may_forward).await?,
             }
         }
+        self.read_in_transaction(shard_id, query, deadline, may_forward).await
     }
 
-    /// Runs a read-only call that has met a lock or needs other shards on its home shard's leader. Otherwise returns the failure.
+    /// Runs a read-only call that has met a lock or needs other shards on its home shard's leader.
     fn read_in_transaction<'a>(
         &'a self,
         shard_id: u32,
         query: &'a Query,
-        failure: Failure,
         deadline: Instant,
         may_forward: bool,
     ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
@@ -316,7 +313,11 @@ impl Router {
             let level = self.replication.feature_level();
             let Some(query::Kind::Call(request)) = query.kind.as_ref().filter(|_| level >= feature_level::TRANSACTIONS)
             else {
-                return Err(if level < feature_level::LAYOUT { Failure::unknown_feature_level() } else { failure });
+                return Err(if level < feature_level::LAYOUT {
+                    Failure::unknown_feature_level()
+                } else {
+                    Failure::cross_shard()
+                });
             };
             let kind = Some(command::Kind::ReadCall(ReadCall {
                 request: Some(request.clone()),

@@ -10,6 +10,7 @@ pub(crate) mod memory;
 pub(crate) mod overlay;
 pub(crate) mod per_table;
 pub mod revisions;
+pub(crate) mod scheduling;
 pub(crate) mod transaction;
 pub(crate) mod value;
 pub(crate) mod view;

@@ -12,6 +12,7 @@ use super::value::Value;
 use crate::state::bounds::{check_key, check_value};
 use crate::state::encoding::{decode_header, decode_value, encode_value, expiry_key};
 use crate::state::isolated::{IsolatedView, Reach, Replay, Within};
+use crate::state::scheduling::{Scheduling, Unscheduled, deferred};
 use crate::state::view::WithErased;
 use crate::state::write_set::WriteSet;
 use crate::tables::collection_keys::PageSet;
@@ -20,6 +21,8 @@ use crate::{ExpiryCheck, ShardHead, View, Visit};
 
 /// A batch or a transaction may read this many times as much as it may write.
 const READ_PER_WRITTEN_BYTE: usize = 16;
+/// It leaves a shared thread once it has read more bytes than this.
+const SHARED_READ_BYTES_MAX: usize = 1 << 20;
 
 /// A view of the applied state, with the effects in flight and the command's own writes on top.
 ///
@@ -43,7 +46,7 @@ pub struct Transaction<'v> {
     is_discarded: bool,
     /// The total size of the values that were looked up.
     read_bytes: Cell<usize>,
-    read_bytes_max: usize,
+    scheduling: &'v dyn Scheduling,
     /// The request that [`crate::sessions::admit`] found to be new, for [`crate::sessions::remember`].
     admitted: Option<Admitted>,
 }
@@ -77,7 +80,7 @@ impl<'v> Transaction<'v> {
             read_only: false,
             is_discarded: false,
             read_bytes: Cell::new(0),
-            read_bytes_max: limits.write_set_bytes.saturating_mul(READ_PER_WRITTEN_BYTE),
+            scheduling: &Unscheduled,
             admitted: None,
         }
     }
@@ -87,10 +90,12 @@ impl<'v> Transaction<'v> {
         Transaction { isolation: Some(isolation), ..Transaction::new(isolation, head, limits) }
     }
 
-    /// Whether this run will be thrown away, since it has met a lock or missed another shard's data. It must leave no traces.
+    /// Whether this run will be thrown away, since its command is deferred. It must leave no traces.
     #[inline]
     pub fn is_discarded(&self) -> bool {
-        self.is_discarded || self.isolation.is_some_and(IsolatedView::is_discarded)
+        self.is_discarded
+            || self.isolation.is_some_and(IsolatedView::is_discarded)
+            || self.scheduling.needs_own_thread()
     }
 
     /// Notes that this run will be thrown away, since the command must wait.
@@ -165,14 +170,24 @@ impl<'v> Transaction<'v> {
         self.read_bytes.get()
     }
 
-    /// Lowers the number of bytes that a batch or a transaction may read before it fails with `RESULT_TOO_LARGE`.
-    pub fn limit_reads(&mut self, bytes: usize) {
-        self.read_bytes_max = self.read_bytes_max.min(bytes);
+    /// Connects the transaction to the scheduler of the executor that evaluates it.
+    pub fn set_scheduling(&mut self, scheduling: &'v dyn Scheduling) {
+        self.scheduling = scheduling;
+    }
+
+    /// Returns what the command can learn from its shard's scheduler, and ask of it.
+    pub fn scheduling(&self) -> &'v dyn Scheduling {
+        self.scheduling
     }
 
     /// Fails once too much was read. A request of a few bytes can name one large value thousands of times.
     pub(crate) fn check_reads(&self) -> Result<(), Failure> {
-        let (actual, limit) = (self.read_bytes(), self.read_bytes_max);
+        let actual = self.read_bytes();
+        if actual > SHARED_READ_BYTES_MAX && self.scheduling.is_thread_shared() {
+            self.scheduling.request_own_thread();
+            return Err(deferred());
+        }
+        let limit = self.limits.write_set_bytes.saturating_mul(READ_PER_WRITTEN_BYTE);
         if actual > limit {
             return Err(Failure::too_large(Reason::ResultTooLarge, "what the request reads", actual, limit));
         }

@@ -19,7 +19,7 @@ use cirrus_proto::v1::{
     CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, ProcedureDeclaration, Schedule, Trigger,
 };
 use cirrus_proto::{Advice, Failure, Reason};
-use cirrus_replication::{Stopped, ThreadKind};
+use cirrus_replication::{Deferral, Stopped, ThreadKind};
 use cirrus_sql::changed_databases;
 use tokio::time::Instant;
 
@@ -272,7 +272,7 @@ impl CallRunner {
         match self.catalog.runnable(&procedure, &request.key, index, wait) {
             Err(failure) if failure.reason == Reason::NotReady && thread == ThreadKind::Shared => {
                 self.quick.record(&request.procedure, None);
-                Err(Stopped::NeedsOwnThread)
+                Err(Deferral::OwnThread.into())
             }
             Err(failure) => Err(failure.into()),
             Ok(found) => {
@@ -300,7 +300,7 @@ impl CallRunner {
         {
             // This version is not loaded yet, so the call may be slow, even if calls to earlier versions were quick.
             self.quick.record(&request.procedure, None);
-            return Err(Stopped::NeedsOwnThread);
+            return Err(Deferral::OwnThread.into());
         }
         let ProcedureName { library, function, .. } = chosen.procedure;
         let policy = self.rights.policy();
@@ -341,12 +341,10 @@ impl CallRunner {
         let mut databases = CallDatabases::new(sql);
         let outcome = self.runtime.call(invocation, transaction, scope, Some(&mut databases));
         let (took, cpu) = (began.elapsed(), self.runtime.cpu_of_last_call());
-        // On a shared thread, a read that needs the disk fails with INTERNAL.
-        let needs_thread = |failure: &Failure| matches!(failure.reason, Reason::CallTimeout | Reason::Internal);
-        if thread == ThreadKind::Shared && outcome.as_ref().is_err_and(needs_thread) {
+        if transaction.scheduling().needs_own_thread() {
             permit.give_up(cpu, began + took);
             self.quick.record(&request.procedure, None);
-            return Err(Stopped::NeedsOwnThread);
+            return Err(Deferral::OwnThread.into());
         }
         if transaction.is_discarded() {
             permit.give_up(cpu, began + took);

@@ -32,7 +32,7 @@ use tokio::time::Instant;
 use super::large::LargeChanges;
 use super::permits::Permit;
 use super::target::{CommitId, Target};
-use super::transaction::{Beginning, SqlTransaction, Temporary};
+use super::transaction::{Beginning, SqlTransaction, Temporary, UNCONTENDED_IDLE_MAX};
 use crate::databases::messages::database_id;
 
 /// A handle only counts for its database, and for the name of its caller.
@@ -129,17 +129,17 @@ impl SqlConnections {
         let (this, watched, mut leader, mut all) =
             (self.clone(), (key.clone(), slot.clone()), shard.leader(), self.kept.lock());
         let limits = self.large.context.limits;
-        let (idle, longest) =
-            (Duration::from_millis(limits.transaction_idle_ms), Duration::from_millis(limits.transaction_ms));
+        let longest = Duration::from_millis(limits.transaction_ms);
         let expiry = tokio::spawn(async move {
             let mut leads = true;
             loop {
                 let mut kept = watched.1.lock().await;
+                let now = Instant::now();
                 let ends = kept
                     .transaction
                     .as_ref()
-                    .map_or(kept.used_at + longest, |open| (kept.used_at + idle).min(open.began + longest));
-                if !leads || !kept.has_any() || ends <= Instant::now() {
+                    .map_or(kept.used_at + longest, |open| open.lease_end(kept.used_at, &limits));
+                if !leads || !kept.has_any() || ends <= now {
                     kept.clear();
                     return this.remove(&watched.0);
                 }
@@ -402,7 +402,8 @@ impl Run<'_> {
         let text = match self.in_transaction() {
             true => format!(
                 "the transaction is rolled back, and nothing of it is written: the shard's leader has changed, a request was lost or \
-                 exceeded a limit, or it was idle for {idle_ms} ms or open for {longest_ms} ms"
+                 exceeded a limit, or it was idle for {idle_ms} ms while others waited, idle for {} ms, or open for {longest_ms} ms",
+                UNCONTENDED_IDLE_MAX.as_millis().max(idle_ms.into())
             ),
             false => format!(
                 "the temporary tables are gone: the shard's leader has changed, or they were not used for {longest_ms} ms"

@@ -8,10 +8,9 @@ use std::time::Duration;
 use cirrus_engine::named_database;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::sql_commit::Step;
-use cirrus_proto::internal::v1::{Command, Done, SqlExecute, reply};
+use cirrus_proto::internal::v1::{Command, Done, Reply, SqlExecute, reply};
 use cirrus_proto::v1::SqlExecuteResponse;
 use cirrus_proto::{Advice, Failure, Reason};
-use cirrus_replication::Shard;
 use cirrus_sql::{DatabaseId, LARGE_FROM_BYTES, Request};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
@@ -30,7 +29,7 @@ const UPGRADES_MAX: usize = 4;
 type Upgrading = Shared<BoxFuture<'static, Result<(), Failure>>>;
 
 /// The large changes on a node.
-pub struct LargeChanges {
+pub(crate) struct LargeChanges {
     pub(super) context: Arc<CopyContext>,
     /// By database, and by whether a rollout has asked.
     upgrades: Mutex<BTreeMap<(DatabaseId, bool), Upgrading>>,
@@ -95,25 +94,18 @@ impl LargeChanges {
     }
 
     /// Runs an `Execute` that the executor has found too large. This node must lead the shard.
-    ///
-    /// # Errors
-    /// The request's own errors; OUTCOME_UNKNOWN if it is still running at the deadline.
-    pub async fn execute(
-        &self,
-        shard: &Arc<Shard>,
-        command: &Command,
-        deadline: Instant,
-    ) -> Result<reply::Kind, Failure> {
+    pub(super) async fn execute(self: Arc<Self>, shard_id: u32, command: Arc<Command>) -> Result<Reply, Failure> {
         let Some(Kind::SqlExecute(execute)) = &command.kind else {
             return Err(Failure::internal("only Execute is staged"));
         };
-        let id = database_id(named_database(cirrus_engine::databases(command).next())?);
-        let target = Target::new(&self.context, shard, id, command.caller.clone(), Instant::now() + TIMEOUT)?;
-        let running = tokio::spawn(run_execute(target, execute.clone(), CommitId::of(command)));
-        let late =
-            |_| Failure::new(Reason::OutcomeUnknown, "the change is large, and goes on after the request's deadline");
-        let reply = tokio::time::timeout_at(deadline, running).await.map_err(late)?.map_err(Failure::internal)??;
-        reply.ok_or_else(|| Failure::internal("a large change has no reply"))
+        let id = database_id(named_database(cirrus_engine::databases(&command).next())?);
+        let shard = self.context.catalog.replica(shard_id)?;
+        let target = Target::new(&self.context, &shard, id, command.caller.clone(), Instant::now() + TIMEOUT)?;
+
+        match run_execute(target, execute.clone(), CommitId::of(&command)).await? {
+            Some(kind) => Ok(Reply { kind: Some(kind) }),
+            None => Err(Failure::internal("a large change has no reply")),
+        }
     }
 }
 

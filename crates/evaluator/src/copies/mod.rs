@@ -5,18 +5,17 @@
 //! connections ─► transaction ─┐                 ┌─ small ─────────────────┐
 //! large: Execute, upgrades ───┴─► target: lock, ┤                         ├─► one SqlCommit, if the database is unchanged
 //!                                 copy, run     └─ large ─► staged parts ─┘
-//! the executor's own writes ─► gate ─► parked until their turn at the lock
+//! the executor's own writes ─► gate ─► the shard's scheduler, which has the locks
 //! ```
 
 mod connections;
 mod gate;
 mod large;
-mod locks;
 mod permits;
 mod target;
 mod transaction;
 
 pub use self::connections::SqlConnections;
 pub(crate) use self::gate::Gate;
-pub use self::large::LargeChanges;
+pub(crate) use self::large::LargeChanges;
 pub(crate) use self::target::{CopyContext, erasures_of};

@@ -12,12 +12,11 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::RequestId;
 use cirrus_proto::{Failure, Reason};
-use cirrus_replication::{OwnedSnapshot, Shard};
+use cirrus_replication::{Executed, LocalLock, LockOutcome, OwnedSnapshot, Shard};
 use cirrus_sql::{DatabaseId, PendingChange, PrivateCopy, Schema};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::locks::{LockGuard, WriteLocks};
 use super::permits::{Permit, Permits};
 use crate::catalog::{CATALOG_WAIT, CatalogHandle};
 use crate::databases::messages::database_message;
@@ -40,7 +39,6 @@ pub(crate) struct CopyContext {
     pub(super) catalog: Arc<CatalogHandle>,
     pub(super) rights: Arc<Rights>,
     pub(super) shares: Arc<Shares>,
-    pub(super) locks: Arc<WriteLocks>,
     permits: Arc<Permits>,
     pool: ReadPool<()>,
 }
@@ -54,15 +52,7 @@ impl CopyContext {
     ) -> Arc<Self> {
         let (catalog, rights, shares) = (catalog.clone(), rights.clone(), shares.clone());
         let pool = ReadPool::with_size("statement", THREADS_PER_CORE);
-        Arc::new(CopyContext {
-            limits,
-            catalog,
-            rights,
-            shares,
-            locks: Arc::default(),
-            permits: Permits::new(limits),
-            pool,
-        })
+        Arc::new(CopyContext { limits, catalog, rights, shares, permits: Permits::new(limits), pool })
     }
 }
 
@@ -131,20 +121,22 @@ impl Target {
 
     /// Waits for work that has the database. Fails with DATABASE_BUSY shortly before the deadline.
     pub(super) async fn wait_for<T>(&self, work: impl Future<Output = T>) -> Result<T, Failure> {
-        let busy =
-            |_| Failure::new(Reason::DatabaseBusy, "database is locked: by another transaction, or by its upgrade");
-        tokio::time::timeout_at(self.deadline - REFUSAL_MARGIN, work).await.map_err(busy)
+        tokio::time::timeout_at(self.deadline - REFUSAL_MARGIN, work).await.map_err(|_| busy())
     }
 
     /// Locks the database, and waits until all earlier writes are applied. Also returns the earlier reply, if the id has one.
-    pub(super) async fn lock(&self, id: &CommitId) -> Result<(LockGuard, Option<reply::Kind>), Failure> {
-        let guard = self.wait_for(self.context.locks.exclusive(&self.id)).await?;
-        let earlier = self.send(Step::Begin(Done {}), id, None).await.map_err(|failure| match failure.reason {
+    pub(super) async fn lock(&self, id: &CommitId) -> Result<(LocalLock, Option<reply::Kind>), Failure> {
+        let begin = self.command(Step::Begin(Done {}), id, None);
+        let key = cirrus_sql::entry_key(&self.id).into();
+        match self.shard.execute_locking(begin, key, self.deadline - REFUSAL_MARGIN).await {
+            Ok(LockOutcome::Granted(lock, executed)) => Ok((lock, stored_reply(*executed))),
+            Ok(LockOutcome::Busy) => Err(busy()),
             // This step changes nothing, so the request can simply be retried.
-            Reason::OutcomeUnknown => Failure { reason: Reason::NoLeader, ..failure },
-            _ => failure,
-        })?;
-        Ok((guard, earlier))
+            Err(failure) if failure.reason == Reason::OutcomeUnknown => {
+                Err(Failure { reason: Reason::NoLeader, ..failure })
+            }
+            Err(failure) => Err(failure),
+        }
     }
 
     /// Waits until a copy has all acknowledged writes.
@@ -196,26 +188,32 @@ impl Target {
         id: &CommitId,
         reply: Option<reply::Kind>,
     ) -> Result<Option<reply::Kind>, Failure> {
+        self.shard.execute(self.command(step, id, reply), self.deadline).await.map(stored_reply)
+    }
+
+    fn command(&self, step: Step, id: &CommitId, reply: Option<reply::Kind>) -> Command {
         let commit = SqlCommit {
             request_id: id.request_id.clone(),
             origin: Command { kind: id.origin.clone(), caller: None }.encode_to_vec().into(),
             reply: Reply { kind: reply }.encode_to_vec().into(),
             ..self.step(step)
         };
-        let command = Command { kind: Some(Kind::SqlCommit(Box::new(commit))), caller: self.caller.clone() };
-        Ok(self
-            .shard
-            .execute(command, self.deadline)
-            .await?
-            .reply
-            .kind
-            .filter(|kind| !matches!(kind, reply::Kind::Done(_))))
+        Command { kind: Some(Kind::SqlCommit(Box::new(commit))), caller: self.caller.clone() }
     }
 
     fn step(&self, step: Step) -> SqlCommit {
         let (database, is_upgrade) = (Some(database_message(&self.id)), self.caller.is_none());
         SqlCommit { database, step: Some(step), is_upgrade, erasures: self.erasures, ..Default::default() }
     }
+}
+
+fn busy() -> Failure {
+    Failure::new(Reason::DatabaseBusy, "database is locked: by another transaction, or by its upgrade")
+}
+
+/// Returns the client's reply that a step has stored or found, if any.
+fn stored_reply(executed: Executed) -> Option<reply::Kind> {
+    executed.reply.kind.filter(|kind| !matches!(kind, reply::Kind::Done(_)))
 }
 
 /// Pages that are being staged. However their commit ends, they are deleted unless the database uses them.

@@ -2,20 +2,27 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cirrus_proto::internal::v1::reply;
 use cirrus_proto::internal::v1::sql_commit::Step;
+use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::{SqlConnection, SqlResult, SqlRunResponse};
 use cirrus_proto::{Failure, Reason};
+use cirrus_replication::LocalLock;
 use cirrus_sql::{Described, PrivateCopy, TemporaryTables, blame_upgrade};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::large::LargeChanges;
-use super::locks::LockGuard;
 use super::target::{CommitId, Target};
 use crate::databases::messages::{column_message, results, statement};
+
+/// How long a transaction may go without a request while nobody waits for its lock.
+pub(super) const UNCONTENDED_IDLE_MAX: Duration = Duration::from_secs(60);
+/// How often an idle transaction that holds a lock checks whether somebody has begun to wait for it.
+const CONTENTION_CHECK: Duration = Duration::from_millis(100);
 
 /// A connection's temporary tables. A transaction works on a copy, so they stay as they are if it fails.
 pub(super) type Temporary = Option<Arc<Mutex<TemporaryTables>>>;
@@ -23,10 +30,10 @@ pub(super) type Temporary = Option<Arc<Mutex<TemporaryTables>>>;
 pub(super) struct SqlTransaction {
     pub(super) copy: Box<PrivateCopy>,
     /// `None` if the transaction only reads.
-    pub(super) lock: Option<LockGuard>,
+    pub(super) lock: Option<LocalLock>,
     /// Why the database has an old version.
     failed_upgrade: Option<Failure>,
-    pub(super) began: Instant,
+    began: Instant,
 }
 
 /// What a transaction begins with.
@@ -71,7 +78,7 @@ impl SqlTransaction {
     /// Returns `None` if an upgrade must be stored first. Any other belongs to the transaction.
     fn open(
         target: &Target,
-        lock: Option<LockGuard>,
+        lock: Option<LocalLock>,
         beginning: &Beginning,
         stores: bool,
     ) -> Result<Option<Self>, Failure> {
@@ -93,6 +100,18 @@ impl SqlTransaction {
             beginning.temporary.as_ref().map(|tables| tables.lock()).as_deref(),
         )?;
         Ok(Some(SqlTransaction { copy: Box::new(copy), lock, failed_upgrade, began: Instant::now() }))
+    }
+
+    /// Returns until when the transaction may go on without another request. Ask again then, since it may get more time.
+    pub(super) fn lease_end(&self, used_at: Instant, limits: &SqlLimits) -> Instant {
+        let if_contended = used_at + Duration::from_millis(limits.transaction_idle_ms);
+        let if_alone = if_contended.max(used_at + UNCONTENDED_IDLE_MAX);
+        let idle_end = match &self.lock {
+            None => if_alone,
+            Some(lock) if lock.is_contended() => if_contended,
+            Some(_) => (Instant::now() + CONTENTION_CHECK).clamp(if_contended, if_alone),
+        };
+        idle_end.min(self.began + Duration::from_millis(limits.transaction_ms))
     }
 
     /// Runs or describes a statement. The inner result is the statement's own.

@@ -11,6 +11,7 @@ use cirrus_proto::internal::v1::{self as pb, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{BatchRequest, SqlDatabase, SqlExecuteResponse, SqlResult, SqlStatement};
 use cirrus_proto::{Failure, Reason};
+use cirrus_replication::WaitLimit;
 use cirrus_sql::{DatabaseId, Databases, Prepared, Removal, Request, Schema, Spent, Staging, blame_upgrade};
 use prost::Message as _;
 use tokio::time::Instant;
@@ -113,8 +114,13 @@ impl SqlCommands {
         SqlCommands { gate: Some(gate), ..self }
     }
 
-    fn check_write(&mut self, id: &DatabaseId, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
-        self.gate.as_mut().map_or(Ok(()), |gate| gate.check_write(id, transaction))
+    fn check_write(
+        &mut self,
+        id: &DatabaseId,
+        limit: WaitLimit,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<(), Failure> {
+        self.gate.as_mut().map_or(Ok(()), |gate| gate.check_write(id, limit, transaction))
     }
 
     /// A batch or a call also changes keys, and so must fit into one entry.
@@ -134,10 +140,12 @@ impl SqlCommands {
         is_rollout: bool,
         transaction: &mut Transaction<'_>,
     ) -> Failure {
-        let failure = match &mut self.gate {
-            Some(gate) => gate.after(failure, &id, is_rollout, transaction),
-            None => failure,
-        };
+        let needed = self.databases.as_mut().map_or(Staging::Nothing, Databases::take_needed_staging);
+        match (&mut self.gate, needed) {
+            (Some(gate), Staging::Upgrade) => return gate.require_upgrade(id, is_rollout, transaction),
+            (Some(gate), Staging::Request) => return gate.require_private_copy(transaction),
+            (None, _) | (_, Staging::Nothing) => {}
+        }
         if failure.reason == Reason::SchemaUpgradeFailed {
             self.failed_upgrade = Some(id);
         }
@@ -156,10 +164,7 @@ impl SqlCommands {
         let outcome = evaluate(self, transaction);
         let write_bytes = transaction.write_set_bytes().saturating_sub(written_before);
         let Some(meters) = &mut self.meters else { return outcome };
-        if !self.databases.as_ref().is_some_and(Databases::has_yielded)
-            && !transaction.is_discarded()
-            && !outcome.as_ref().is_err_and(|failure| Staging::needed_after(failure) == Staging::Request)
-        {
+        if !self.databases.as_ref().is_some_and(Databases::has_yielded) && !transaction.is_discarded() {
             // If the request was prepared, its statements ran before it began here.
             let ran =
                 if matches!(kind, RequestKind::Execute | RequestKind::Batch) { self.spent.cpu } else { Duration::ZERO };
@@ -243,7 +248,7 @@ impl SqlCommands {
         self.spent = Spent::default();
         let id = database_id(named_database(database)?);
         if !options.read_only {
-            self.check_write(&id, transaction)?;
+            self.check_write(&id, WaitLimit::Deadline, transaction)?;
         }
         let statements = messages::statements(statements, options.scripts)?;
         let schema = self.schema(&id.dbname, transaction)?;
@@ -303,7 +308,7 @@ impl SqlCommands {
         let id = database_id(named_database(request.database.as_ref())?);
         let sizes = Sizes { dbname: &id.dbname, ..Sizes::default() };
         self.measured(RequestKind::Remove, sizes, transaction, |this, transaction| {
-            this.check_write(&id, transaction)?;
+            this.check_write(&id, WaitLimit::Deadline, transaction)?;
             let databases = this.databases()?;
             let removal = match command.unfinished_only {
                 true => databases.remove_unfinished(transaction, &id, command.generation)?,
@@ -321,7 +326,7 @@ impl SqlCommands {
         let id = database_id(named_database(command.database.as_ref())?);
         let sizes = Sizes { dbname: &id.dbname, bytes: command.pages.len(), ..Sizes::default() };
         self.measured(RequestKind::Import, sizes, transaction, |this, transaction| {
-            this.check_write(&id, transaction)?;
+            this.check_write(&id, WaitLimit::Deadline, transaction)?;
             this.databases()?.import(transaction, &id, &import_part(command))?;
             Ok(reply::Kind::Done(pb::Done {}))
         })
@@ -338,9 +343,8 @@ impl SqlCommands {
             let Some(schema) = this.schema(&id.dbname, transaction)? else { return Ok(false) };
             let (schema, staging) =
                 (if command.is_rollout { schema.newest() } else { schema }, this.staging(RequestKind::Upgrade));
-            this.check_write(&id, transaction).inspect_err(|_| {
-                this.gate.iter_mut().filter(|_| command.is_rollout).for_each(Gate::limit_wait_of_rollout);
-            })?;
+            let limit = if command.is_rollout { Gate::rollout_limit() } else { WaitLimit::Deadline };
+            this.check_write(&id, limit, transaction)?;
             let upgraded = this.databases()?.upgrade(transaction, &id, &schema, staging);
             upgraded.map_err(|failure| this.note(failure, id.clone(), command.is_rollout, transaction))
         })?;

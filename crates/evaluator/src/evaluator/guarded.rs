@@ -7,7 +7,7 @@ use cirrus_engine::{Cost, Transaction, describe};
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::{Principal, Reason};
-use cirrus_replication::{Evaluated, Stopped, ThreadKind};
+use cirrus_replication::{Attempt, Deferral, Outcome, ThreadKind};
 
 use super::ShardEvaluator;
 use crate::catalog::CATALOG_WAIT;
@@ -18,12 +18,13 @@ impl ShardEvaluator {
         &mut self,
         command: &Command,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<Evaluated, Stopped> {
+        attempt: Attempt,
+    ) -> Outcome {
+        let thread = attempt.thread;
         let wait = if thread == ThreadKind::Own { CATALOG_WAIT } else { Duration::ZERO };
         let policy = match self.rights.for_command(transaction.head(), wait) {
             Err(failure) if failure.reason == Reason::NotReady && thread == ThreadKind::Shared => {
-                return Err(Stopped::NeedsOwnThread);
+                return Err(Deferral::OwnThread.into());
             }
             other => other?,
         };
@@ -36,7 +37,7 @@ impl ShardEvaluator {
             let shares = self.shares.clone();
             // A call that is refused for the debt of its own earlier runs would begin anew, and never finish.
             let has_run = transaction.replay().is_some() || matches!(command.kind, Some(Kind::ReadCall(_)));
-            if !self.attempt.is_paid && !has_run {
+            if !attempt.is_prepared && !has_run {
                 shares.check_debt(claim)?;
             }
             shares.measure(claim, || self.run_unguarded(command, transaction, thread))?

@@ -5,7 +5,7 @@ use cirrus_engine::schedules::{self, Next, Tick};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::{RunSchedule, ScheduleTurn, reply};
 use cirrus_proto::v1::{Schedule, ScheduleRun};
-use cirrus_replication::{Evaluated, Stopped, ThreadKind};
+use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 
 use super::{ShardEvaluator, evaluated};
 use crate::catalog::CATALOG_WAIT;
@@ -23,7 +23,7 @@ impl ShardEvaluator {
         thread: ThreadKind,
     ) -> Result<Evaluated, Stopped> {
         if thread == ThreadKind::Shared {
-            return Err(Stopped::NeedsOwnThread);
+            return Err(Deferral::OwnThread.into());
         }
         transaction.require_catalog(request.catalog_index);
         let required = transaction.head().catalog_index;

@@ -6,7 +6,7 @@ use cirrus_engine::timers::Timer;
 use cirrus_engine::{Savepoint, Transaction};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::{Caller, RunTimer, TimerOutcome, TimerTurn, reply};
-use cirrus_replication::{Evaluated, Stopped, ThreadKind};
+use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 use tokio::time::Instant;
 
 use super::{ShardEvaluator, evaluated};
@@ -19,7 +19,7 @@ pub(super) fn run(
     thread: ThreadKind,
 ) -> Result<Evaluated, Stopped> {
     if thread == ThreadKind::Shared {
-        return Err(Stopped::NeedsOwnThread);
+        return Err(Deferral::OwnThread.into());
     }
     let Some(timer) = request.id.as_ref().map_or(Ok(None), |id| Timer::due(transaction, id))? else {
         return Ok(evaluated(reply::Kind::TimerTurn(TimerTurn::default())));

@@ -6,37 +6,49 @@ use std::time::Duration;
 
 use cirrus_engine::{Transaction, has_sql};
 use cirrus_machine::threads;
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, SqlUpgrade};
-use cirrus_replication::{Evaluated, Preparation, Stopped, ThreadKind};
+use cirrus_proto::limits::SqlLimits;
+use cirrus_replication::{Attempt, Deferral, Outcome, Preparation};
 use cirrus_sql::{DatabaseId, Prepared};
+use parking_lot::Mutex;
 
 use super::ShardEvaluator;
+use crate::catalog::CatalogHandle;
 use crate::databases::{CallUpgrades, Schemas, SqlCommands, database_message};
-use crate::shares::Claim;
+use crate::shares::{Claim, Shares};
 
 /// How long a command's statements may hold up its shard.
 const SLICE: Duration = Duration::from_millis(20);
 
-/// In a simulation, work takes no time. There, one of this many commands yields at once, and no other one does.
+/// In a simulation, work takes no time. There, one of this many slices ends at once, and the others never do.
 const SIMULATED_YIELD_INTERVAL: u64 = 4;
 
-/// What is known about the command that is evaluated next.
+/// What an evaluator needs to let commands yield.
 #[derive(Default)]
-pub(super) struct Attempt {
-    prepared: Option<Prepared>,
-    /// For a call: the database whose upgrade was prepared.
-    upgraded: Option<DatabaseId>,
-    is_last: bool,
-    /// Whether it has been prepared, and so has been charged already.
-    pub(super) is_paid: bool,
+pub(super) struct Yielding {
+    /// Where a preparation puts its result, just before its command is evaluated again.
+    delivered: Arc<Mutex<PreparedSql>>,
+    /// Number of slices so far.
+    slices: u64,
 }
 
-impl Attempt {
-    pub(super) fn after(prepared: cirrus_replication::Prepared, may_yield: bool) -> Attempt {
-        let (prepared, upgraded) = prepared.downcast::<(Prepared, Option<DatabaseId>)>().ok().map(|both| *both).unzip();
-        Attempt { is_paid: prepared.is_some(), prepared, upgraded: upgraded.flatten(), is_last: !may_yield }
-    }
+#[derive(Default)]
+struct PreparedSql {
+    outcomes: Option<Prepared>,
+    /// For a call: the database whose upgrade is slow.
+    upgraded: Option<DatabaseId>,
+}
+
+/// Runs a command's statements, and charges their time.
+struct SqlPreparation {
+    command: Arc<Command>,
+    limits: SqlLimits,
+    catalog: Arc<CatalogHandle>,
+    shares: Arc<Shares>,
+    result: PreparedSql,
+    deliver_to: Arc<Mutex<PreparedSql>>,
 }
 
 /// Whether all of a command's slow work is SQL.
@@ -47,67 +59,100 @@ pub(super) fn may_yield(command: &Command) -> bool {
     }
 }
 
+impl Yielding {
+    /// Returns how long the next command's SQL may run before it yields.
+    fn next_slice(&mut self, attempt: Attempt) -> Option<Duration> {
+        if !attempt.may_yield {
+            return None;
+        }
+        self.slices += 1;
+        if threads::are_simulated() {
+            return self.slices.is_multiple_of(SIMULATED_YIELD_INTERVAL).then_some(Duration::ZERO);
+        }
+        Some(SLICE)
+    }
+
+    fn take_prepared(&self, attempt: Attempt) -> PreparedSql {
+        if attempt.is_prepared { std::mem::take(&mut self.delivered.lock()) } else { PreparedSql::default() }
+    }
+}
+
 impl ShardEvaluator {
     /// Evaluates a command for which [`may_yield`] holds.
     pub(super) fn run_in_slice(
         &mut self,
-        command: &Command,
+        command: &Arc<Command>,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<Evaluated, Stopped> {
-        self.sql_commands += 1;
-        let slice = match threads::are_simulated() {
-            true => self.sql_commands.is_multiple_of(SIMULATED_YIELD_INTERVAL).then_some(Duration::ZERO),
-            false => Some(SLICE),
-        };
-        let (slice, prepared) = (slice.filter(|_| !self.attempt.is_last), self.attempt.prepared.take());
-        self.sql.databases()?.begin_command(slice, prepared);
-        let evaluated = self.run_guarded(command, transaction, thread);
+        attempt: Attempt,
+    ) -> Outcome {
+        let slice = self.yielding.next_slice(attempt);
+        let prepared = self.yielding.take_prepared(attempt);
+        self.sql.databases()?.begin_command(slice, prepared.outcomes);
+        let outcome = self.run_guarded(command, transaction, attempt);
+
         let databases = self.sql.databases()?;
         let has_yielded = databases.has_yielded();
         databases.begin_command(None, None);
-        if has_yielded { Err(Stopped::Yielded) } else { evaluated }
+        if has_yielded { Err(self.preparation(command, None).into()) } else { outcome }
     }
 
     /// Evaluates a call, which yields only to let a slow upgrade of a database run.
     pub(super) fn run_call(
         &mut self,
-        command: &Command,
+        command: &Arc<Command>,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<Evaluated, Stopped> {
-        let slice = (!self.attempt.is_last && !threads::are_simulated()).then_some(SLICE);
-        let prepared = self.attempt.upgraded.take().zip(self.attempt.prepared.take());
-        self.sql.call_upgrades = Some(CallUpgrades { slice, prepared, slow: None });
-        let evaluated = self.run_guarded(command, transaction, thread);
-        self.slow_upgrade = self.sql.call_upgrades.take().and_then(|upgrades| upgrades.slow);
-        if self.slow_upgrade.is_some() { Err(Stopped::Yielded) } else { evaluated }
+        attempt: Attempt,
+    ) -> Outcome {
+        let slice = self.yielding.next_slice(attempt);
+        let PreparedSql { outcomes, upgraded } = self.yielding.take_prepared(attempt);
+        self.sql.call_upgrades = Some(CallUpgrades { slice, prepared: upgraded.zip(outcomes), slow: None });
+        let outcome = self.run_guarded(command, transaction, attempt);
+
+        match self.sql.call_upgrades.take().and_then(|upgrades| upgrades.slow) {
+            Some(database) => Err(self.preparation(command, Some(database)).into()),
+            None => outcome,
+        }
     }
 
-    /// Returns the work that runs a command's statements, and charges their time.
-    pub(super) fn prepare(&mut self, command: Arc<Command>) -> Preparation {
-        let slow_upgrade = self.slow_upgrade.take();
-        let (limits, catalog, shares) = (*self.sql.limits(), self.catalog.clone(), self.shares.clone());
-        Box::new(move |transaction| {
-            let mut sql = SqlCommands::for_preparation(limits, Schemas::Catalog(catalog));
-            let prepare = || {
-                sql.databases()?.begin_preparing();
-                // A statement's failure is among the outcomes. Any other one occurs again when the command is evaluated.
-                let _ = match &command.kind {
-                    Some(Kind::Batch(batch)) => Some(sql.batch(batch, transaction)),
-                    Some(Kind::SqlExecute(execute)) => Some(sql.execute(execute, transaction)),
-                    Some(Kind::SqlUpgrade(upgrade)) => Some(sql.upgrade(upgrade, transaction)),
-                    _ => slow_upgrade.as_ref().map(|id| {
-                        sql.upgrade(
-                            &SqlUpgrade { database: Some(database_message(id)), is_rollout: false },
-                            transaction,
-                        )
-                    }),
-                };
-                sql.databases().map(cirrus_sql::Databases::take_prepared)
-            };
-            let prepared = shares.measure(Claim::of_command(&command), prepare).unwrap_or_default();
-            Box::new((prepared, slow_upgrade))
-        })
+    fn preparation(&self, command: &Arc<Command>, upgraded: Option<DatabaseId>) -> Deferral {
+        Deferral::Preparation(Box::new(SqlPreparation {
+            command: command.clone(),
+            limits: *self.sql.limits(),
+            catalog: self.catalog.clone(),
+            shares: self.shares.clone(),
+            result: PreparedSql { outcomes: None, upgraded },
+            deliver_to: self.yielding.delivered.clone(),
+        }))
+    }
+}
+
+impl SqlPreparation {
+    fn record_outcomes(&self, transaction: &mut Transaction<'_>) -> Result<Prepared, Failure> {
+        let mut sql = SqlCommands::for_preparation(self.limits, Schemas::Catalog(self.catalog.clone()));
+        sql.databases()?.begin_preparing();
+
+        // A statement's failure is among the outcomes. Any other one occurs again when the command is evaluated.
+        let _ = match &self.command.kind {
+            Some(Kind::Batch(batch)) => sql.batch(batch, transaction),
+            Some(Kind::SqlExecute(execute)) => sql.execute(execute, transaction),
+            Some(Kind::SqlUpgrade(upgrade)) => sql.upgrade(upgrade, transaction),
+            _ => {
+                let database = self.result.upgraded.as_ref().map(database_message);
+                sql.upgrade(&SqlUpgrade { database, is_rollout: false }, transaction)
+            }
+        };
+        Ok(sql.databases()?.take_prepared())
+    }
+}
+
+impl Preparation for SqlPreparation {
+    fn run(&mut self, transaction: &mut Transaction<'_>) {
+        let claim = Claim::of_command(&self.command);
+        // If SQLite cannot be used at all, the command's evaluation reports that.
+        self.result.outcomes = self.shares.measure(claim, || self.record_outcomes(transaction)).ok();
+    }
+
+    fn deliver(self: Box<Self>) {
+        *self.deliver_to.lock() = self.result;
     }
 }

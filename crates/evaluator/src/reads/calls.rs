@@ -13,6 +13,7 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Shard, SnapshotView, Stopped, is_final};
 use tokio::time::Instant;
 
+use super::outcome::ReadOutcome;
 use super::timed::{ReadTime, Timed};
 use crate::calls::{CallContext, CallControls, CallRunner, RuntimeId};
 use crate::databases::{Owner, Schemas, SqlCommands};
@@ -53,7 +54,7 @@ impl ReadCalls {
         query: &Query,
         time: ReadTime,
         deadline: Instant,
-    ) -> Result<Timed<Result<query_result::Kind, Failure>>, Failure> {
+    ) -> Result<Timed<Result<ReadOutcome, Failure>>, Failure> {
         self.context.governor.admit_arriving(&self.context.catalog, shard, &request)?;
         let (shard_id, limits) = (shard.id(), self.context.limits);
         let (clock, shares) = (shard.clock().clone(), self.context.shares.clone());
@@ -80,18 +81,16 @@ impl ReadCalls {
                     Ok(query_result::Kind::CallWithReads(CallWithReads { response: Some(response), reads }))
                 }
                 Err(Stopped::Failed(failure)) => Err(failure),
-                Err(Stopped::NeedsOwnThread | Stopped::Yielded | Stopped::Waits) => {
-                    Err(Failure::internal("a read-only call gave up its own thread"))
-                }
+                Err(Stopped::Deferred(_)) => Err(Failure::internal("a read-only call gave up its own thread")),
             };
             // A call that was killed must not run again.
             let is_final = answer.as_ref().is_err_and(|failure| is_final(failure.reason));
             let was_killed = answer.as_ref().is_err_and(|failure| failure.reason == Reason::CallKilled);
             if transaction.is_discarded() && !was_killed {
-                return Ok(Timed { answer: Err(Failure::cross_shard()), relies_on_clock: false });
+                return Ok(Timed { answer: Ok(ReadOutcome::Deferred), relies_on_clock: false });
             }
             let relies_on_clock = !is_final && transaction.expiry().latest_ms() > stored.clock_ms;
-            Ok(Timed { answer, relies_on_clock })
+            Ok(Timed { answer: answer.map(ReadOutcome::from), relies_on_clock })
         };
         self.pool.run(shard, routing_key(&key), deadline, || Ok(self.reader()), read).await
     }

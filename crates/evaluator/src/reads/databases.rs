@@ -17,6 +17,7 @@ use cirrus_sql::{Databases, ListFilter, Request, Staging};
 use tokio::time::Instant;
 
 use super::fleet;
+use super::outcome::SqlAttempt;
 use crate::catalog::{CATALOG_WAIT, CatalogHandle};
 use crate::copies::LargeChanges;
 use crate::databases::messages::{
@@ -70,10 +71,9 @@ impl SqlReads {
         }
         let mut staging = staging_for_reads(&self.catalog, shard, query.consistency());
         loop {
-            match (self.read(shard, query, staging, deadline).await, &query.kind) {
-                (Err(failure), Some(query::Kind::SqlQuery(request)))
-                    if Staging::needed_after(&failure) == Staging::Upgrade =>
-                {
+            match (self.read(shard, query, staging, deadline).await?, &query.kind) {
+                (SqlAttempt::Done(result), _) => return Ok(result),
+                (SqlAttempt::NeedsUpgrade, Some(query::Kind::SqlQuery(request))) => {
                     let id = database_id(named_database(request.database.as_ref())?);
                     let upgrade = self.large.upgrade_for_reader(shard.id(), &id);
                     let late = |_| Failure::new(Reason::DatabaseBusy, "the database is being upgraded");
@@ -81,7 +81,7 @@ impl SqlReads {
                         staging = Staging::Nothing;
                     }
                 }
-                (outcome, _) => return outcome,
+                (SqlAttempt::NeedsUpgrade, _) => return Err(Failure::internal("only a query waits for an upgrade")),
             }
         }
     }
@@ -92,7 +92,7 @@ impl SqlReads {
         query: &Query,
         staging: Staging,
         deadline: Instant,
-    ) -> Result<query_result::Kind, Failure> {
+    ) -> Result<SqlAttempt<query_result::Kind>, Failure> {
         let (catalog, clock) = (self.catalog.clone(), shard.clock().clone());
         let (limits, shares) = (self.limits, self.shares.clone());
         let make = || Ok(Reader { databases: Databases::new(limits)?, meters: SqlMeters::new(Owner::Queries) });
@@ -105,7 +105,10 @@ impl SqlReads {
             let began = Instant::now();
             let outcome =
                 shares.measure(claim, || answer(&mut reader.databases, (&catalog, &clock, staging), view, query));
-            reader.meters.record(kind, began.elapsed(), &outcome, 0, sizes);
+            let outcome = SqlAttempt::of(outcome, &mut reader.databases);
+            if !matches!(outcome, Ok(SqlAttempt::NeedsUpgrade)) {
+                reader.meters.record(kind, began.elapsed(), &outcome, 0, sizes);
+            }
             reader.meters.follow(&reader.databases);
             outcome
         };

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::calls::ReadCalls;
 use super::databases::SqlReads;
+use super::outcome::ReadOutcome;
 use super::timed::{ReadTime, Timed};
 use crate::catalog::{CATALOG_SHARD, Committed, libraries, schedules, schemas};
 use crate::pool::ReadPool;
@@ -37,7 +38,7 @@ pub(crate) struct Reader {
 
 impl Reader {
     /// Waits until the replica may be read with the requested consistency, and then reads a consistent snapshot of it.
-    pub(crate) async fn answer(&self, shard: &Shard, query: &Query, deadline: Instant) -> Result<QueryResult, Failure> {
+    pub(crate) async fn answer(&self, shard: &Shard, query: &Query, deadline: Instant) -> Result<ReadOutcome, Failure> {
         let claim = Claim::of_query(query);
         let _running = self.shares.enter(claim, &self.rights.policy(), deadline).await?;
         await_consistency(shard, query.consistency(), deadline).await?;
@@ -54,7 +55,7 @@ impl Reader {
             shard.await_unlocked(footprint, deadline).await?;
         }
         let mut answer = self.read_on_time(shard, query, deadline).await;
-        if let (Ok(answer), Some((caller, policy))) = (&mut answer, checked) {
+        if let (Ok(ReadOutcome::Done(answer)), Some((caller, policy))) = (&mut answer, checked) {
             self.shares.charge_bytes(claim, answer.encoded_len(), false);
             if let Some(query_result::Kind::Scan(page)) = &mut answer.kind {
                 page.pairs.retain(|pair| policy.decide(caller, Action::Read, &Resource::Key(&pair.key)).allowed);
@@ -64,7 +65,7 @@ impl Reader {
         shard.own_slots()?.map_or(Ok(()), |own| own.check(slots_of_query(query))).and(answer)
     }
 
-    async fn read_on_time(&self, shard: &Shard, query: &Query, deadline: Instant) -> Result<QueryResult, Failure> {
+    async fn read_on_time(&self, shard: &Shard, query: &Query, deadline: Instant) -> Result<ReadOutcome, Failure> {
         let Timed { answer, relies_on_clock } = self.read(shard, query, ReadTime::Now, deadline).await?;
         // A stale read need not agree with the leader's answers.
         if !relies_on_clock || query.consistency() == ReadConsistency::Stale {
@@ -82,18 +83,15 @@ impl Reader {
         query: &Query,
         time: ReadTime,
         deadline: Instant,
-    ) -> Result<Timed<Result<QueryResult, Failure>>, Failure> {
+    ) -> Result<Timed<Result<ReadOutcome, Failure>>, Failure> {
         // Whatever waits for another thread is boxed, since the future of every get would otherwise be as large as its future.
         match describe_query(query).source {
             Source::Procedure(request) if shard.id() != CATALOG_SHARD => {
-                let Timed { answer, relies_on_clock } =
-                    Box::pin(self.calls.run(shard, request.clone(), query, time, deadline)).await?;
-                let answer = answer.map(|kind| QueryResult { kind: Some(kind) });
-                Ok(Timed { answer, relies_on_clock })
+                Box::pin(self.calls.run(shard, request.clone(), query, time, deadline)).await
             }
             Source::Databases if shard.id() != CATALOG_SHARD => {
                 let kind = Box::pin(self.databases.run(shard, query, deadline)).await?;
-                Ok(Timed { answer: Ok(QueryResult { kind: Some(kind) }), relies_on_clock: false })
+                Ok(Timed { answer: Ok(kind.into()), relies_on_clock: false })
             }
             Source::State | Source::Procedure(_) | Source::Databases => {
                 self.read_state(shard, query, time, deadline).await
@@ -108,7 +106,7 @@ impl Reader {
         query: &Query,
         time: ReadTime,
         deadline: Instant,
-    ) -> Result<Timed<Result<QueryResult, Failure>>, Failure> {
+    ) -> Result<Timed<Result<ReadOutcome, Failure>>, Failure> {
         // These reads always consider the stored clock, too. With 0, they consider only that clock.
         let now_ms = match time {
             ReadTime::Now => shard.clock().now().now_ms,
@@ -116,7 +114,7 @@ impl Reader {
         };
         let read = move |shard_id, view: &dyn View, query: &Query, limits: &Limits| {
             let expiry = ExpiryCheck::at(now_ms);
-            let answer = read(shard_id, view, query, &expiry, limits);
+            let answer = read(shard_id, view, query, &expiry, limits).map(ReadOutcome::Done);
             Timed { answer, relies_on_clock: expiry.latest_ms() > 0 }
         };
         {

@@ -12,6 +12,7 @@ use cirrus_sql::{Databases, Part, Request, Staging};
 use prost::Message as _;
 
 use super::databases::{check_user, staging_for_reads};
+use super::outcome::SqlAttempt;
 use crate::catalog::{CATALOG_WAIT, CatalogHandle};
 use crate::copies::LargeChanges;
 use crate::databases::messages::{column_message, database_id, row_message, statements};
@@ -31,16 +32,15 @@ pub(crate) fn stream_query(
     visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
 ) -> Result<(), Failure> {
     let id = database_id(named_database(request.database.as_ref())?);
-    let outcome =
-        stream_once(catalog, limits, shard, request, staging_for_reads(catalog, shard, request.consistency()), visit);
-    if !outcome.as_ref().is_err_and(|failure| Staging::needed_after(failure) == Staging::Upgrade) {
-        return outcome;
+    let staging = staging_for_reads(catalog, shard, request.consistency());
+    if let SqlAttempt::Done(()) = stream_once(catalog, limits, shard, request, staging, visit)? {
+        return Ok(());
     }
     // A simulation has only one thread, which must not block.
     if !cirrus_machine::threads::are_simulated() {
         tokio::runtime::Handle::current().block_on(large.upgrade_for_reader(shard.id(), &id))?;
     }
-    stream_once(catalog, limits, shard, request, Staging::Nothing, visit)
+    stream_once(catalog, limits, shard, request, Staging::Nothing, visit).map(drop)
 }
 
 fn stream_once(
@@ -50,7 +50,7 @@ fn stream_once(
     request: &SqlQueryStreamRequest,
     staging: Staging,
     visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
-) -> Result<(), Failure> {
+) -> Result<SqlAttempt<()>, Failure> {
     let id = database_id(named_database(request.database.as_ref())?);
     let statements = statements(&request.statements, false)?;
     let pinned = shard.state().pin();
@@ -65,8 +65,11 @@ fn stream_once(
     let mut databases = Databases::new(*limits)?;
     let mut meters = SqlMeters::new(Owner::Queries);
     let outcome = databases.stream(&view, head.clock_ms, request, &mut |part| messages.take(part));
-    // Count only the query's CPU time, which does not include waiting for its client.
-    meters.record(RequestKind::Stream, databases.spent().cpu, &outcome, 0, sizes);
+    let outcome = SqlAttempt::of(outcome, &mut databases);
+    if !matches!(outcome, Ok(SqlAttempt::NeedsUpgrade)) {
+        // Count only the query's CPU time, which does not include waiting for its client.
+        meters.record(RequestKind::Stream, databases.spent().cpu, &outcome, 0, sizes);
+    }
     meters.follow(&databases);
     outcome
 }

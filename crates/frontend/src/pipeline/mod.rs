@@ -21,7 +21,7 @@ use cirrus_proto::internal::v1::{Caller, Command, Query, query, query_result, re
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{PipelineRequest, PipelineResponse};
 use cirrus_proto::{Failure, Reason, ShardMap};
-use cirrus_replication::Recipient;
+use cirrus_replication::{PipelineId, Recipient};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -69,7 +69,8 @@ impl Pipelines {
         let rights = self.shards.rights();
         rights.check_caller(&rights.policy(), &context.caller, context.method)?;
         let (shards, caller) = (self.shards.clone(), context.caller.clone());
-        let run = move |job| run(&shards, &caller, job);
+        let pipeline = PipelineId::unique();
+        let run = move |job| run(&shards, &caller, pipeline, job);
         let bounds = Bounds { may_relay: !context.is_forwarded, ..self.bounds };
         let routes = Routes {
             shards: self.shards.clone(),
@@ -147,7 +148,12 @@ impl Routing for Routes {
 
 /// Runs one request on this node. When this function returns, a command is already in its shard's mailbox. Commands therefore run in the
 /// order in which this function is called.
-fn run(shards: &Arc<Shards>, caller: &Caller, job: Job) -> impl Future<Output = Outcome> + Send + use<> {
+fn run(
+    shards: &Arc<Shards>,
+    caller: &Caller,
+    pipeline: PipelineId,
+    job: Job,
+) -> impl Future<Output = Outcome> + Send + use<> {
     let rpc = job.rpc();
     let Job { pending, runner, operation, deadline } = job;
     let kept = runner.map(|_| operation.clone());
@@ -155,10 +161,10 @@ fn run(shards: &Arc<Shards>, caller: &Caller, job: Job) -> impl Future<Output = 
     let shards = Arc::clone(shards);
     let running = match (operation, runner) {
         (Operation::Command(command), _) => {
-            Running::Submitted(submit(&shards, rpc, shard_id, command, deadline), response_of_reply)
+            Running::Submitted(submit(&shards, rpc, shard_id, command, deadline, pipeline), response_of_reply)
         }
         (Operation::Get(get), Some(Runner::Executor)) => Running::Submitted(
-            submit(&shards, rpc, shard_id, Arc::new(ordered_read(caller, get)), deadline),
+            submit(&shards, rpc, shard_id, Arc::new(ordered_read(caller, get)), deadline, pipeline),
             response_of_ordered_read,
         ),
         (Operation::Get(get), _) => {
@@ -201,9 +207,13 @@ fn submit(
     shard_id: u32,
     command: Arc<Command>,
     deadline: Instant,
+    pipeline: PipelineId,
 ) -> Result<Queued, Failure> {
     let _entered = request_span(rpc, shard_id, &command).entered();
-    shards.router().submit(shard_id, command, deadline).unwrap_or_else(|| Err(shards.router().elsewhere(shard_id)))
+    shards
+        .router()
+        .submit(shard_id, command, deadline, pipeline)
+        .unwrap_or_else(|| Err(shards.router().elsewhere(shard_id)))
 }
 
 async fn read(

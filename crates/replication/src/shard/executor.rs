@@ -37,11 +37,11 @@ use crate::raft::group::Group;
 use crate::raft::splits::Splits;
 use crate::raft::state_machine::read_fence;
 use crate::raft::types::{ApplyOutcome, Completion, ProposalBytes, WriteResult};
-use crate::shard::evaluation::{Batch, BatchInput, Evaluation, EvaluationError, PendingReply};
-use crate::shard::evaluator::Grant;
+use crate::shard::batcher::{Batch, BatchInput, PendingReply};
+use crate::shard::evaluation::{Evaluation, EvaluationError};
 use crate::shard::load::Load;
 use crate::shard::mailbox::{Executed, Inbox, Mailbox, Message, Settlement};
-use crate::shard::queue::{Queue, Task};
+use crate::shard::scheduler::Scheduler;
 use crate::shard::sleep::Sleep;
 use crate::shard::term::Leadership;
 use crate::shard::window::{Departure, Window};
@@ -89,8 +89,7 @@ impl ExecutorMetrics {
 
 impl Executor {
     /// Runs until it is stopped, or until evaluation cannot continue ([`EvaluationError`]). Then the group must be restarted.
-    pub(crate) async fn run(mut self) {
-        let mut waiting = Queue::default();
+    pub(crate) async fn run(mut self, mut scheduler: Box<Scheduler>) {
         let mut leadership: Option<Leadership> = None;
         while let Some(message) = self.next_message().await {
             // Yield once, so that other ready tasks run and sockets are polled: this way, commands that arrive together are also evaluated
@@ -99,7 +98,7 @@ impl Executor {
             let mut next = Some(message);
             while let Some(message) = next {
                 match message {
-                    Message::Command(envelope) => waiting.push(*envelope),
+                    Message::Command(envelope) => scheduler.push(envelope),
                     Message::Lead { term } => leadership = self.begin(term),
                     Message::Follow { term } if leadership.as_ref().is_some_and(|leading| leading.term == term) => {
                         leadership = None;
@@ -111,21 +110,21 @@ impl Executor {
                             other => other,
                         };
                     }
-                    Message::Prepared { id, prepared } => waiting.prepared(id, prepared),
-                    Message::Resume { id } => waiting.resume(id),
-                    Message::Unblock { barrier } => waiting.unblock(barrier),
-                    Message::Waited { id, outcome } => self.end_wait(&mut waiting, id, *outcome),
+                    Message::Event(event) => scheduler.handle(*event),
                     Message::Stop => {
                         let failure = Failure::new(Reason::ShuttingDown, "the node is stopping");
-                        return self.reject_all(&mut waiting, &failure);
+                        return scheduler.reject_all(&failure);
                     }
                 }
                 next = self.inbox.poll();
             }
             match leadership.take() {
-                None => self.reject_all(&mut waiting, &not_leader(self.shard_id)),
-                Some(leading) => match self.propose_waiting(leading, waiting).await {
-                    Ok(proposed) => (leadership, waiting) = proposed,
+                None => scheduler.reject_all(&not_leader(self.shard_id)),
+                Some(leading) => match self.propose_waiting(leading, scheduler).await {
+                    Ok(input) => {
+                        leadership = Some(input.leading);
+                        scheduler = input.scheduler;
+                    }
                     Err(error) => return self.abort(error),
                 },
             }
@@ -182,50 +181,29 @@ impl Executor {
         if leading.broken && leading.in_flight == 0 { self.begin(leading.term) } else { Some(leading) }
     }
 
-    fn end_wait(&self, waiting: &mut Queue, id: u64, outcome: Result<Grant, Failure>) {
-        let mut woken = waiting.parking.take_waited(id);
-        match (woken.first_mut(), outcome) {
-            (None, _) => {}
-            (Some(envelope), Ok(grant)) => envelope.grant = Some(grant),
-            (Some(_), Err(failure)) => {
-                self.inbox.release(1);
-                woken.remove(0).answer(Err(failure));
-            }
-        }
-        waiting.put_all_back(woken);
-    }
-
-    fn reject_all(&self, waiting: &mut Queue, failure: &Failure) {
-        let envelopes = waiting.take_all();
-        self.inbox.release(envelopes.len());
-        for envelope in envelopes {
-            envelope.answer(Err(failure.clone()));
-        }
-    }
-
     /// Fails all waiting commands. They had no effect, so another leader, or this one after its restart, can run them.
-    fn abort(&mut self, EvaluationError { failure, mut waiting }: EvaluationError) {
+    fn abort(&mut self, EvaluationError { failure, scheduler }: EvaluationError) {
         tracing::error!(shard = self.shard_id, %failure, "cannot lead any more");
         self.inbox.close();
+        if let Some(mut scheduler) = scheduler {
+            scheduler.reject_all(&not_leader(self.shard_id));
+        }
         while let Some(message) = self.inbox.poll() {
             if let Message::Command(envelope) = message {
-                waiting.push(*envelope);
+                envelope.answer(Err(not_leader(self.shard_id)));
             }
         }
-        self.reject_all(&mut waiting, &not_leader(self.shard_id));
     }
 
     /// Proposes waiting commands, as far as the window allows.
     async fn propose_waiting(
         &mut self,
         mut leading: Leadership,
-        mut waiting: Queue,
-    ) -> Result<(Option<Leadership>, Queue), EvaluationError> {
-        waiting.wake_due();
-        while !leading.broken
-            && let Some(first) = waiting.front().map(|first| first.command.clone())
-        {
-            match self.window.departure(leading.in_flight, leading.overlay.bytes(), waiting.ready().len()) {
+        mut scheduler: Box<Scheduler>,
+    ) -> Result<BatchInput, EvaluationError> {
+        scheduler.advance();
+        while !leading.broken && scheduler.runnable_count() > 0 {
+            match self.window.departure(leading.in_flight, leading.overlay.bytes(), scheduler.runnable_count()) {
                 Departure::Now => {}
                 Departure::At(at) => {
                     self.proposes_at = Some(at);
@@ -239,38 +217,26 @@ impl Executor {
                 }
                 leading.sealer = self.state.cipher().and_then(Cipher::sealer);
             }
-            let input = BatchInput { leading, waiting };
+            let input = BatchInput { leading, scheduler };
             let (input, batch) = self.evaluation.next_batch(input).await?;
-            BatchInput { leading, waiting } = input;
-            if batch.replies.is_empty() {
-                continue;
-            }
+            BatchInput { leading, scheduler } = input;
+            let Some(first) = &batch.first else { continue };
             self.metrics.batch_commands.record(batch.replies.len() as f64);
             self.metrics.evaluate_seconds.record(batch.evaluated_in.as_secs_f64());
-            self.load.record(&first, batch.evaluated_in);
+            self.load.record(first, batch.evaluated_in);
             self.sleep.wake().await;
             self.window.note_proposed(batch.replies.len());
             self.propose(&mut leading, batch).await;
         }
-        self.proposes_at = self.proposes_at.into_iter().chain(waiting.parking.due_at()).min();
-        while let Some((id, deadline, wait)) = waiting.parking.new_waits.pop_front() {
-            let mailbox = self.mailbox.clone();
-            tokio::spawn(tokio::time::timeout_at(deadline, async move {
-                mailbox.tell(Message::Waited { id, outcome: Box::new(wait.await) });
-            }));
+        self.proposes_at = self.proposes_at.into_iter().chain(scheduler.due_at()).min();
+
+        while let Some(task) = scheduler.take_task() {
+            tokio::spawn(task);
         }
-        while let Some((id, task)) = waiting.next_task() {
-            let mailbox = self.mailbox.clone();
-            match task {
-                Task::Resume => mailbox.tell(Message::Resume { id }),
-                Task::Prepare(preparation) => {
-                    self.evaluation.prepare(&leading, preparation, move |prepared| {
-                        mailbox.tell(Message::Prepared { id, prepared })
-                    });
-                }
-            }
+        while let Some(job) = scheduler.take_preparation() {
+            self.evaluation.prepare(&leading, job, self.mailbox.clone());
         }
-        Ok((Some(leading), waiting))
+        Ok(BatchInput { leading, scheduler })
     }
 
     async fn propose(&mut self, leading: &mut Leadership, batch: Batch) {

@@ -1,18 +1,23 @@
 //! The mailbox of an executor. It holds a limited number of commands.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use cirrus_engine::transactions::Boundary;
+use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_proto::internal::v1::{Command, Reply};
 use cirrus_proto::{Failure, Reason};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::shard::Submitted;
-use crate::shard::evaluator::{Grant, Prepared};
-use crate::shard::transactions::parking::Reservation;
+use crate::shard::evaluator::Preparation;
+use crate::shard::scheduler::{Event, LockRequest, Place};
+use crate::shard::submitted::{Submitted, Ticket};
 use crate::shard::transactions::run::Run;
+
+/// How long the client of a refused command should wait.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The outcome of a command. It is sent once a quorum has fsynced the effects and this replica has applied them.
 pub type CommandResult = Result<Executed, Failure>;
@@ -26,6 +31,24 @@ pub struct Executed {
     pub applied_index: u64,
 }
 
+/// Names a sequence of commands that must take effect in the order in which they were submitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PipelineId(u64);
+
+impl PipelineId {
+    /// Returns an id that no other pipeline in this process has.
+    pub fn unique() -> PipelineId {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        PipelineId(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
+/// Returns the user of a command's first key or database; empty if it has neither.
+#[inline]
+pub(crate) fn user_of(command: &Command) -> &[u8] {
+    cirrus_engine::describe(command).scope().user()
+}
+
 /// A command on its way to the executor.
 pub(crate) struct Envelope {
     /// The command. It is shared with the caller, who may have to send it to another node.
@@ -33,56 +56,45 @@ pub(crate) struct Envelope {
     pub(crate) deadline: Instant,
     pub(crate) reply_to: oneshot::Sender<CommandResult>,
     pub(crate) span: tracing::Span,
-    /// Set by the side that claims the command first. The executor claims a command to evaluate it. The client claims it to give up, which
-    /// guarantees that the command will have no effect.
-    pub(crate) claimed: Arc<AtomicBool>,
-    /// Whether the command must keep its order with the other ordered commands of its caller, as those of a pipeline must.
-    pub(crate) is_ordered: bool,
-    /// How often the command has yielded, and the result of its last preparation.
+    pub(crate) ticket: Arc<Ticket>,
+    /// Its room in the mailbox.
+    pub(crate) permit: Option<Permit>,
+    pub(crate) pipeline: Option<PipelineId>,
+    /// Set once the command has had to wait.
+    pub(crate) place: Option<Place>,
+    /// The local lock that the command takes when it is done.
+    pub(crate) acquires: Option<Arc<LockRequest>>,
+    /// How often the command has yielded, and its last preparation, once that has run.
     pub(crate) yields: u8,
-    pub(crate) prepared: Option<Prepared>,
+    pub(crate) preparation: Option<Box<dyn Preparation>>,
+    /// Where the shard ended when the command was last evaluated, if it can use other shards.
+    pub(crate) boundary: Option<Boundary>,
     /// Set if this is a later run of a transaction across shards.
     pub(crate) run: Option<Arc<Run>>,
-    /// Set once the command has met a lock.
-    pub(crate) reservation: Option<Box<Reservation>>,
-    pub(crate) grant: Option<Grant>,
 }
 
 impl Envelope {
     /// Wraps a command, and returns the end at which its reply arrives.
     #[inline]
-    pub(crate) fn new(
-        shard_id: u32,
-        command: Arc<Command>,
-        deadline: Instant,
-        is_ordered: bool,
-    ) -> (Envelope, Submitted) {
+    pub(crate) fn new(shard_id: u32, command: Arc<Command>, deadline: Instant) -> (Box<Envelope>, Submitted) {
         let (reply_to, reply) = oneshot::channel();
-        let claimed = Arc::new(AtomicBool::new(false));
-        let envelope = Envelope {
+        let ticket = Arc::new(Ticket::default());
+        let envelope = Box::new(Envelope {
             command,
             deadline,
             reply_to,
             span: tracing::Span::current(),
-            claimed: claimed.clone(),
-            is_ordered,
+            ticket: ticket.clone(),
+            permit: None,
+            pipeline: None,
+            place: None,
+            acquires: None,
             yields: 0,
-            prepared: None,
+            preparation: None,
+            boundary: None,
             run: None,
-            reservation: None,
-            grant: None,
-        };
-        (envelope, Submitted { shard_id, reply, claimed, deadline })
-    }
-
-    /// Claims the command for the executor. Returns false if its client has given up.
-    pub(crate) fn claim(&self) -> bool {
-        !self.claimed.swap(true, Ordering::AcqRel)
-    }
-
-    /// Releases the claim, because the command will be evaluated later. Until then, its client may give up.
-    pub(crate) fn unclaim(&self) {
-        self.claimed.store(false, Ordering::Release);
+        });
+        (envelope, Submitted { shard_id, reply, ticket, deadline })
     }
 
     /// Answers the client without evaluating the command. A client that has given up ignores this.
@@ -108,25 +120,8 @@ pub(crate) enum Message {
         sequence: u64,
         outcome: Settlement,
     },
-    /// The preparation of a slow command has ended; without a result if it failed.
-    Prepared {
-        id: u64,
-        prepared: Option<Prepared>,
-    },
-    /// All commands that arrived during a slow one are in the queue by now.
-    Resume {
-        id: u64,
-    },
-    /// A command that was handed over has its answer, so the later ones of its pipeline may run.
-    Unblock {
-        barrier: u64,
-    },
-    /// The wait of a parked command has ended.
-    Waited {
-        id: u64,
-        outcome: Box<Result<Grant, Failure>>,
-    },
-    /// The window lets the next proposal leave, or a parked command is due.
+    Event(Box<Event>),
+    /// The window lets the next proposal leave, or the scheduler has something to do.
     Due,
     Stop,
 }
@@ -142,49 +137,54 @@ pub(crate) enum Settlement {
 }
 
 /// The sending side of a mailbox. Only commands count towards its limit. Other messages need no limit, since the executor has only a few
-/// proposals in flight.
+/// proposals in flight, and each event belongs to a command.
 #[derive(Clone)]
 pub(crate) struct Mailbox {
     sender: mpsc::UnboundedSender<Message>,
-    waiting: Arc<AtomicUsize>,
-    bound: usize,
+    limiter: Limiter,
+    capacity: usize,
+}
+
+/// Turns a limiter's refusal into the shard's. `doing` says what the counted commands do.
+pub(crate) fn mailbox_full(refusal: Failure, doing: &str) -> Failure {
+    let number = |name| refusal.metadata.get(name).map_or("?", String::as_str);
+    let message = format!(
+        "too many commands {doing}, in all or of this user: {}, and the limit is {} (limits.mailbox_commands)",
+        number("actual"),
+        number("limit"),
+    );
+    Failure { reason: Reason::MailboxFull, message, ..refusal }.retry_after(RETRY_DELAY)
 }
 
 impl Mailbox {
-    pub(crate) fn new(bound: usize) -> (Mailbox, Inbox) {
+    pub(crate) fn new(capacity: usize) -> (Mailbox, Inbox) {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let waiting = Arc::new(AtomicUsize::new(0));
-        (Mailbox { sender, waiting: waiting.clone(), bound }, Inbox { receiver, waiting })
+        let limiter = Limiter::new("commands for a shard", capacity);
+        (Mailbox { sender, limiter, capacity }, Inbox { receiver })
     }
 
-    /// Queues a command. Fails immediately if the mailbox is full.
-    pub(crate) fn submit(&self, envelope: Envelope) -> Result<(), Failure> {
-        let before = self.waiting.fetch_add(1, Ordering::Relaxed);
-        if before >= self.bound {
-            self.waiting.fetch_sub(1, Ordering::Relaxed);
-            return Err(Failure::new(
-                Reason::MailboxFull,
-                format!("{before} commands wait for the shard, the limit is {}", self.bound),
-            )
-            .with("limit", self.bound)
-            .with("actual", before)
-            .retry_after(Duration::from_millis(20)));
-        }
-        self.send_counted(envelope)
+    /// Queues a command. Fails immediately if the mailbox is full, or the command's user has its share of it.
+    pub(crate) fn submit(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
+        let tenant = Tenant::of_user(user_of(&envelope.command));
+        let permit = self.limiter.try_acquire(tenant).map_err(|refusal| mailbox_full(refusal, "wait for the shard"))?;
+        self.send(envelope, permit)
     }
 
     /// Queues a step of a transaction that holds locks. The waiting commands may be waiting for just that, so it must not be refused.
-    pub(crate) fn submit_beyond_bound(&self, envelope: Envelope) -> Result<(), Failure> {
-        self.waiting.fetch_add(1, Ordering::Relaxed);
-        self.send_counted(envelope)
+    pub(crate) fn submit_beyond_bound(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
+        self.send(envelope, self.limiter.acquire_beyond_limit())
     }
 
     #[inline]
-    fn send_counted(&self, envelope: Envelope) -> Result<(), Failure> {
-        self.sender.send(Message::Command(Box::new(envelope))).map_err(|_| {
-            self.waiting.fetch_sub(1, Ordering::Relaxed);
-            Failure::new(Reason::ShuttingDown, "the shard's executor has stopped")
-        })
+    fn send(&self, mut envelope: Box<Envelope>, permit: Permit) -> Result<(), Failure> {
+        envelope.permit = Some(permit);
+        let stopped = |_| Failure::new(Reason::ShuttingDown, "the shard's executor has stopped");
+        self.sender.send(Message::Command(envelope)).map_err(stopped)
+    }
+
+    /// Tells the scheduler of an event, unless the executor has stopped.
+    pub(crate) fn notify(&self, event: Event) {
+        self.tell(Message::Event(Box::new(event)));
     }
 
     /// Sends the executor a message, unless it has stopped.
@@ -198,14 +198,17 @@ impl Mailbox {
     }
 
     pub(crate) fn waiting(&self) -> usize {
-        self.waiting.load(Ordering::Relaxed)
+        self.limiter.in_use()
+    }
+
+    pub(crate) fn capacity(&self) -> usize {
+        self.capacity
     }
 }
 
 /// The receiving side of a mailbox.
 pub(crate) struct Inbox {
     receiver: mpsc::UnboundedReceiver<Message>,
-    waiting: Arc<AtomicUsize>,
 }
 
 impl Inbox {
@@ -223,51 +226,42 @@ impl Inbox {
     pub(crate) fn close(&mut self) {
         self.receiver.close();
     }
-
-    /// Makes room for new commands after this many were taken from the mailbox.
-    pub(crate) fn release(&self, commands: usize) {
-        self.depth().release(commands);
-    }
-
-    pub(crate) fn depth(&self) -> QueueDepth {
-        QueueDepth(self.waiting.clone())
-    }
-}
-
-/// Counts the commands that wait in a mailbox.
-#[derive(Clone)]
-pub(crate) struct QueueDepth(Arc<AtomicUsize>);
-
-impl QueueDepth {
-    pub(crate) fn release(&self, commands: usize) {
-        self.0.fetch_sub(commands, Ordering::Relaxed);
-    }
-
-    /// Counts a command that returns to the mailbox, even if other commands have filled the mailbox in the meantime.
-    pub(crate) fn requeue(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
-    }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use cirrus_proto::internal::v1::command::Kind;
+    use cirrus_proto::v1::PutRequest;
+
     use super::*;
 
-    fn envelope() -> Envelope {
-        Envelope::new(1, Arc::default(), Instant::now(), false).0
+    fn envelope() -> Box<Envelope> {
+        Envelope::new(1, Arc::default(), Instant::now()).0
+    }
+
+    #[test]
+    fn one_user_cannot_fill_the_mailbox() {
+        let (mailbox, _inbox) = Mailbox::new(64);
+        let put = |user: &'static str| {
+            let command = Command::own(Kind::Put(PutRequest { key: user.into(), ..Default::default() }));
+            mailbox.submit(Envelope::new(1, Arc::new(command), Instant::now()).0)
+        };
+        let refusal = std::iter::repeat_with(|| put("ada")).find_map(Result::err).unwrap();
+        assert_eq!(refusal.reason, Reason::MailboxFull);
+        put("bob").unwrap();
     }
 
     #[test]
     fn a_full_mailbox_refuses_and_says_when_to_retry() {
-        let (mailbox, inbox) = Mailbox::new(2);
+        let (mailbox, mut inbox) = Mailbox::new(2);
         mailbox.submit(envelope()).unwrap();
         mailbox.submit(envelope()).unwrap();
         let failure = mailbox.submit(envelope()).unwrap_err();
         assert_eq!(failure.reason, Reason::MailboxFull);
         assert!(failure.retry_after.is_some());
         assert_eq!(mailbox.waiting(), 2);
-        inbox.release(1);
+        drop(inbox.poll());
         mailbox.submit(envelope()).unwrap();
     }
 }

@@ -1,10 +1,11 @@
 //! A shard's replica on this node: its group, its state and its executor.
 //!
 //! ```text
-//! a write:  Shard::submit ─► mailbox ─► executor ─► evaluation ─► the Evaluator ─► the group ─► Submitted::outcome
+//! a write:  Shard::submit ─► mailbox ─► executor ─► scheduler ─► batcher ─► the Evaluator ─► the group ─► Submitted::outcome
 //! a read:   Shard::read_barrier ─► read_index ─► Shard::view
 //! ```
 
+pub(crate) mod batcher;
 mod divergence;
 pub(crate) mod evaluation;
 pub(crate) mod evaluator;
@@ -17,24 +18,23 @@ mod lifecycle;
 pub(crate) mod load;
 pub(crate) mod mailbox;
 mod membership;
-pub(crate) mod queue;
 pub(crate) mod read_index;
 mod reads;
 mod report;
+pub(crate) mod scheduler;
 mod sealing;
 pub(crate) mod sleep;
-mod space;
 mod submitted;
 mod term;
 pub(crate) mod transactions;
 pub(crate) mod window;
+mod writes;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use cirrus_machine::threads;
-use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, ForgetCommit, Leadership, OwnSlots, Release};
+use cirrus_proto::internal::v1::{Leadership, OwnSlots};
 use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{NodeLog, ShardLog, ShardState, create_directory};
@@ -54,17 +54,18 @@ use crate::raft::splits::Splits;
 use crate::raft::state_hash::ApplyStops;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::AppendRequest;
+use crate::shard::batcher::EvaluatorFactory;
 use crate::shard::divergence::Divergence;
-use crate::shard::evaluation::{Evaluation, EvaluatorFactory};
+use crate::shard::evaluation::Evaluation;
 use crate::shard::executor::{Executor, ExecutorMetrics};
 use crate::shard::history::History;
 use crate::shard::leader_contact::announce;
 use crate::shard::lifecycle::Lifecycle;
 use crate::shard::load::Load;
-use crate::shard::mailbox::{CommandResult, Envelope, Mailbox};
+use crate::shard::mailbox::Mailbox;
 use crate::shard::read_index::{LedShard, ReadIndex};
+use crate::shard::scheduler::Scheduler;
 use crate::shard::sleep::Sleep;
-use crate::shard::transactions::conflicts::Conflicts;
 use crate::shard::transactions::run::OpenIds;
 use crate::shard::transactions::{ContentionMeter, Handover};
 use crate::shard::window::Window;
@@ -77,6 +78,7 @@ pub use self::history::LogTail;
 pub use self::leader_view::LeaderView;
 pub use self::report::ShardReport;
 pub use self::submitted::Submitted;
+pub use self::writes::LockOutcome;
 
 /// A replica of one shard.
 pub struct Shard {
@@ -118,7 +120,7 @@ pub(crate) struct ShardContext {
     /// Limits the number of snapshots that are being sent to followers.
     pub(crate) transfers: Arc<Semaphore>,
     pub(crate) timer_notice: Arc<tokio::sync::Notify>,
-    /// Takes the commands that need other shards to the coordinator. Each still counts towards its mailbox's bound.
+    /// Takes the commands that need other shards to the coordinator. Their shards' schedulers bound their number.
     pub(crate) handovers: mpsc::UnboundedSender<Handover>,
 }
 
@@ -166,8 +168,9 @@ impl Shard {
         let clock = ShardClock::new(context.links.peers().clock().clone());
         let sleep = Sleep::new(group.clone(), context.timing.clone());
         let load = Arc::new(Load::default());
-        let conflicts = Conflicts::new(shard_id, &mailbox, inbox.depth(), context.handovers.clone());
-        let (open, contention) = (conflicts.open.clone(), conflicts.contention.clone());
+        let open = OpenIds::default();
+        let contention = Arc::new(ContentionMeter::new());
+        let scheduler = Scheduler::new(shard_id, &mailbox, context.handovers.clone(), contention.clone());
         let executor = Executor {
             splits: splits.clone(),
             load: load.clone(),
@@ -182,7 +185,7 @@ impl Shard {
                 state.clone(),
                 clock.clone(),
                 context.limits.clone(),
-                conflicts,
+                open.clone(),
             ),
             mailbox: mailbox.clone(),
             inbox,
@@ -206,7 +209,7 @@ impl Shard {
         tokio::spawn(leadership::publish(shard_id, leader.clone(), context.links.clone()));
         // An alert on an increase needs the value before the first failure.
         metrics::counter!("cirrus_group_failures_total", "shard" => shard_id.to_string()).increment(0);
-        let lifecycle = Lifecycle::new(shard_id, group.clone(), mailbox.clone(), tokio::spawn(executor.run()));
+        let lifecycle = Lifecycle::new(shard_id, group.clone(), mailbox.clone(), tokio::spawn(executor.run(scheduler)));
         Ok(Arc::new(Shard {
             id: shard_id,
             replica_id,
@@ -349,46 +352,6 @@ impl Shard {
     /// Returns the number of commands that wait for the executor.
     pub fn mailbox_depth(&self) -> usize {
         self.mailbox.waiting()
-    }
-
-    /// Queues a command without waiting. A caller's commands are evaluated in the order in which it queued them.
-    ///
-    /// # Errors
-    /// NOT_LEADER or NO_LEADER if this replica does not lead, MAILBOX_FULL if too many commands wait, DISK_FULL if there is no space for
-    /// more data.
-    pub fn submit(&self, command: impl Into<Arc<Command>>, deadline: Instant) -> Result<Submitted, Failure> {
-        self.enqueue(command.into(), deadline, true)
-    }
-
-    fn enqueue(&self, command: Arc<Command>, deadline: Instant, is_ordered: bool) -> Result<Submitted, Failure> {
-        if !self.leads() {
-            return Err(self.elsewhere());
-        }
-        self.check_space(&command)?;
-        let (envelope, submitted) = Envelope::new(self.id, command, deadline, is_ordered);
-        let queued = match envelope.command.kind {
-            Some(Kind::Release(Release { clock_ms, .. }) | Kind::ForgetCommit(ForgetCommit { clock_ms, .. })) => {
-                // A batch has one time, so the clock must move before the command can become part of one.
-                self.clock.catch_up(clock_ms);
-                self.mailbox.submit_beyond_bound(envelope)
-            }
-            Some(Kind::Resolve(_)) => self.mailbox.submit_beyond_bound(envelope),
-            _ => self.mailbox.submit(envelope),
-        };
-        queued.map(|()| submitted).map_err(|failure| match failure.reason {
-            Reason::ShuttingDown if self.lifecycle.will_be_back() => self.elsewhere(),
-            _ => failure,
-        })
-    }
-
-    /// Runs a command on this replica, which must lead, and waits until its effects are applied.
-    ///
-    /// # Errors
-    /// Those of [`Shard::submit`] and of the command; DEADLINE_EXCEEDED if it was never evaluated, OUTCOME_UNKNOWN if it may have been
-    /// committed.
-    pub async fn execute(&self, command: impl Into<Arc<Command>>, deadline: Instant) -> CommandResult {
-        let result = self.enqueue(command.into(), deadline, false)?.outcome().await;
-        result.map_err(|failure| if failure.reason == Reason::NotLeader { self.elsewhere() } else { failure })
     }
 
     /// Returns the term in which this replica leads, and the voters that must confirm this. Returns `None` if the replica does not lead, or

@@ -41,7 +41,7 @@ pub struct SqlSection {
     pub open_databases: usize,
     /// Maximum memory for the open databases of each shard, and of each slot for running queries, in bytes.
     pub open_bytes: usize,
-    /// How long a transaction that spans requests may go without one, in milliseconds.
+    /// How long a transaction that spans requests may go without one while another writer waits for it, in milliseconds.
     pub transaction_idle_ms: u64,
     /// How long such a transaction may last, in milliseconds.
     pub transaction_ms: u64,

@@ -19,7 +19,7 @@ use super::{
 use crate::raft::state_machine::read_fence;
 use crate::raft::types::{ApplyOutcome, Completion, ProposalBytes};
 use crate::shard::Shard;
-use crate::shard::evaluation::OWN_TIME_TARGET;
+use crate::shard::batcher::OWN_TIME_TARGET;
 use crate::shard::window::IN_FLIGHT_MIN;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -30,7 +30,7 @@ async fn commands_see_effects_in_flight_and_are_answered_once_these_are_durable_
     let stall = DiskStall::begin(&node);
     let mut answers = Vec::new();
     for nth in 1..=IN_FLIGHT_MIN {
-        let submitted = shard.submit(increment("counter"), soon()).unwrap();
+        let submitted = shard.submit(increment("counter"), soon(), None).unwrap();
         answers.push(tokio::spawn(submitted.outcome()));
         // Submit one command at a time, so that each becomes a separate proposal.
         until("it is evaluated", || node.evaluations.begun() == nth).await;
@@ -51,7 +51,7 @@ async fn commands_see_effects_in_flight_and_are_answered_once_these_are_durable_
 async fn a_command_that_takes_too_long_is_evaluated_anew_on_the_shards_thread() {
     let node = TestNode::lead_alone(Settings::default()).await;
     let shard = node.shard();
-    let submitted: Vec<_> = (0..3).map(|nth| shard.submit(put(SLOW, nth.to_string()), soon())).collect();
+    let submitted: Vec<_> = (0..3).map(|nth| shard.submit(put(SLOW, nth.to_string()), soon(), None)).collect();
     for submitted in submitted {
         submitted.unwrap().outcome().await.unwrap();
     }
@@ -80,9 +80,9 @@ async fn commands_that_wait_together_share_an_entry_and_keep_their_order() {
     let node = TestNode::lead_alone(Settings::default()).await;
     let shard = node.shard();
     node.evaluations.hold();
-    let mut submitted = vec![shard.submit(increment("counter"), soon()).unwrap()];
+    let mut submitted = vec![shard.submit(increment("counter"), soon(), None).unwrap()];
     until("the executor is busy", || node.evaluations.begun() == 1).await;
-    submitted.extend((0..200).map(|_| shard.submit(increment("counter"), soon()).unwrap()));
+    submitted.extend((0..200).map(|_| shard.submit(increment("counter"), soon(), None).unwrap()));
     let released = Instant::now();
     node.evaluations.release();
     until("all are evaluated", || node.evaluations.begun() == 201).await;
@@ -104,7 +104,7 @@ async fn a_command_that_fails_leaves_nothing_and_its_neighbours_take_effect() {
     let shard = node.shard();
     node.evaluations.hold();
     let keys = ["first", "before", REFUSED, "after"];
-    let submitted = keys.map(|key| shard.submit(put(key, "v"), soon()).unwrap());
+    let submitted = keys.map(|key| shard.submit(put(key, "v"), soon(), None).unwrap());
     node.evaluations.release();
 
     let [first, before, refused, after] = submitted.map(|submitted| submitted.outcome());
@@ -137,25 +137,26 @@ async fn a_full_mailbox_refuses_at_once_and_takes_commands_again_once_it_has_roo
     let node = TestNode::lead_alone(Settings { limits, ..Settings::default() }).await;
     let shard = node.shard();
     node.evaluations.hold();
-    let mut submitted = vec![shard.submit(increment("counter"), soon()).unwrap()];
+    let mut submitted = vec![shard.submit(increment("counter"), soon(), None).unwrap()];
     until("the executor is busy", || node.evaluations.begun() == 1).await;
     let failure = loop {
-        match shard.submit(increment("counter"), soon()) {
+        match shard.submit(increment("counter"), soon(), None) {
             Ok(waiting) => submitted.push(waiting),
             Err(failure) => break failure,
         }
     };
     assert_eq!(failure.reason, Reason::MailboxFull);
-    assert_eq!(failure.metadata["limit"], "8");
     assert!(failure.retry_after.is_some());
-    assert_eq!(submitted.len(), 9, "the one that is evaluated, and eight that wait");
+    let accepted = submitted.len();
+    assert_eq!(accepted, 6, "one user gets three quarters");
+    assert_eq!(failure.metadata["limit"], "6");
 
     node.evaluations.release();
     for submitted in submitted {
         submitted.outcome().await.unwrap();
     }
     let last = shard.execute(increment("counter"), soon()).await.unwrap();
-    assert_eq!(incremented(&last), 10, "the refused one did not count");
+    assert_eq!(incremented(&last), accepted as i64 + 1, "the refused one did not count");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -163,13 +164,13 @@ async fn a_command_whose_deadline_passed_while_it_waited_is_never_evaluated() {
     let node = TestNode::lead_alone(Settings::default()).await;
     let shard = node.shard();
     node.evaluations.hold();
-    let first = shard.submit(increment("counter"), soon()).unwrap();
+    let first = shard.submit(increment("counter"), soon(), None).unwrap();
     until("the executor is busy", || node.evaluations.begun() == 1).await;
     let deadline = Instant::now() + Duration::from_millis(20);
     // The client of `impatient` gives up at the deadline. `forgotten` is still in the mailbox when the deadline passes.
     let impatient = shard.execute(increment("counter"), deadline).await;
-    let forgotten = shard.submit(increment("counter"), deadline).unwrap();
-    let last = shard.submit(increment("counter"), soon()).unwrap();
+    let forgotten = shard.submit(increment("counter"), deadline, None).unwrap();
+    let last = shard.submit(increment("counter"), soon(), None).unwrap();
     tokio::time::sleep_until(deadline).await;
     node.evaluations.release();
 

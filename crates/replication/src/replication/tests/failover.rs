@@ -123,7 +123,7 @@ async fn late_answers_do_not_extend_the_lease() {
     let (leader, followers) = (cluster.0[0].shard(), &cluster.0[1..]);
     let index = leader.report().last_log_index + 1;
     followers.iter().for_each(|node| node.gateway.hold_answers(true));
-    let submitted = leader.submit(put("key", "later"), soon()).unwrap();
+    let submitted = leader.submit(put("key", "later"), soon(), None).unwrap();
     until("the entry has arrived", || followers.iter().all(|node| node.shard().report().last_log_index >= index)).await;
     followers.iter().for_each(|node| node.gateway.hold_requests(true));
     tokio::time::sleep(Duration::from_millis(200)).await;

@@ -40,7 +40,7 @@ async fn a_group_that_panics_is_restarted_with_all_that_it_acknowledged() {
     let before = node.shard();
     before.execute(increment("counter"), soon()).await.unwrap();
     let stall = DiskStall::begin(&node);
-    let in_flight = before.submit(increment("counter"), soon()).unwrap();
+    let in_flight = before.submit(increment("counter"), soon(), None).unwrap();
     until("it is evaluated", || node.evaluations.begun() == 2).await;
     before.group().external_request(|_| panic!("as the test wants")).await.unwrap();
     let failure = in_flight.outcome().await.unwrap_err();
@@ -88,7 +88,7 @@ async fn a_restarted_follower_acknowledges_only_what_is_on_its_disk() {
     leader.until_it_leads().await;
     let stall = DiskStall::begin(follower);
     let last = follower.shard().log().state().last;
-    let pending = leader.shard().submit(put("key", "second"), Instant::now() + Duration::from_secs(4)).unwrap();
+    let pending = leader.shard().submit(put("key", "second"), Instant::now() + Duration::from_secs(4), None).unwrap();
     until("the entry arrives", || follower.shard().log().state().last != last).await;
     follower.shard().group().external_request(|_| panic!("as the test wants")).await.unwrap();
     assert_eq!(pending.outcome().await.unwrap_err().reason, Reason::OutcomeUnknown, "only one disk has the entry");
@@ -152,7 +152,7 @@ async fn a_follower_that_gets_a_snapshot_over_entries_it_did_not_apply_goes_on()
     other.gateway.close();
     let stall = DiskStall::begin(follower);
     let last = follower.shard().report().last_log_index;
-    let pending = leader.shard().submit(put("key", "pending"), soon()).unwrap();
+    let pending = leader.shard().submit(put("key", "pending"), soon(), None).unwrap();
     until("the entry arrives", || follower.shard().report().last_log_index > last).await;
     let last = last + 1;
     // Wait until the follower has received heartbeats after that entry.
@@ -239,7 +239,7 @@ async fn a_command_that_panics_fails_for_good_and_costs_nobody_else_anything() {
     let shard = node.shard();
     for (nth, key) in [PANICS, PANICS_APART, PANICS].into_iter().enumerate() {
         let submitted = [put("before", "v"), put(key, "v"), put("after", "v"), increment("counter")]
-            .map(|command| shard.submit(command, soon()).unwrap());
+            .map(|command| shard.submit(command, soon(), None).unwrap());
         let [before, panicked, after, increment] = submitted.map(|submitted| submitted.outcome());
         assert_eq!(panicked.await.unwrap_err().reason, Reason::Internal, "{key}: final, so that nobody sends it again");
         before.await.unwrap();

@@ -43,7 +43,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{MakeEvaluator, Replication, ReplicationConfig, WantedReplica};
 use crate::node::Node;
 use crate::shard::Shard;
-use crate::shard::evaluator::{Evaluated, Evaluator, Stopped, ThreadKind};
+use crate::shard::evaluator::{Attempt, Deferral, Evaluated, Evaluator, Outcome, ThreadKind};
 use crate::shard::mailbox::Executed;
 use crate::timing::Timing;
 use crate::transport::wire::{LINK_FIRST_BYTE, MESSAGE_BYTES_MAX};
@@ -163,16 +163,16 @@ struct TestEvaluator {
 impl Evaluator for TestEvaluator {
     fn evaluate(
         &mut self,
-        command: &Command,
+        command: &Arc<Command>,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<Evaluated, Stopped> {
+        Attempt { thread, .. }: Attempt,
+    ) -> Outcome {
         if let Some(Kind::Put(request)) = &command.kind
             && request.key == SLOW
             && thread == ThreadKind::Shared
         {
             transaction.put(HALF_WRITTEN.into(), "x".into(), 0, 0)?;
-            return Err(Stopped::NeedsOwnThread);
+            return Err(Deferral::OwnThread.into());
         }
         self.evaluations.begin();
         if let Some(Kind::Put(request)) = &command.kind

@@ -30,7 +30,7 @@ async fn a_leader_answers_no_read_while_its_followers_run_the_new_shard_without_
     cluster.put(MOVES, "before").await;
     let leader = cluster.leader().unwrap();
     let (parent, delay) = (leader.shard(), leader.replication.files.lock_replica(2).await);
-    let submitted = parent.submit(split(), soon()).unwrap();
+    let submitted = parent.submit(split(), soon(), None).unwrap();
     let child = || cluster.0.iter().filter_map(|node| node.replication.shard(2)).find(|child| child.leads());
     until("the new shard has a leader", || child().is_some()).await;
     child().unwrap().execute(put(MOVES, "after"), soon()).await.unwrap();

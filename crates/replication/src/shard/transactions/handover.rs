@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use cirrus_engine::transactions::Needs;
-use cirrus_proto::internal::v1::Command;
+use cirrus_proto::internal::v1::{Age, Command};
 use tokio::time::Instant;
 
-use crate::shard::mailbox::{CommandResult, Envelope, Mailbox, Message, QueueDepth};
+use crate::shard::mailbox::{CommandResult, Envelope};
+use crate::shard::scheduler::PlaceGuard;
 
 /// A command whose first run has missed data of other shards. If this is dropped without an answer, the outcome is unknown to the client.
 pub struct Handover {
@@ -16,27 +17,16 @@ pub struct Handover {
     pub home_slot: u32,
     /// What the run has missed.
     pub needs: Needs,
-    pub(super) envelope: Envelope,
-    pub(super) _permit: MailboxPermit,
-}
-
-/// Keeps counting the command as one that waits for its shard, and keeps the later commands of its pipeline behind it.
-pub(super) struct MailboxPermit {
-    pub(super) mailbox: Mailbox,
-    pub(super) depth: QueueDepth,
-    pub(super) barrier: Option<u64>,
-}
-
-impl Drop for MailboxPermit {
-    fn drop(&mut self) {
-        self.depth.release(1);
-        if let Some(barrier) = self.barrier {
-            self.mailbox.tell(Message::Unblock { barrier });
-        }
-    }
+    pub(crate) envelope: Box<Envelope>,
+    pub(crate) guard: PlaceGuard,
 }
 
 impl Handover {
+    /// Returns the age by which the command waits, in all shards.
+    pub fn age(&self) -> Age {
+        self.guard.place.age()
+    }
+
     /// Returns the command.
     pub fn command(&self) -> &Arc<Command> {
         &self.envelope.command

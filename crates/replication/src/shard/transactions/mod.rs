@@ -1,17 +1,15 @@
 //! A shard's side of transactions across shards ([decision 73](../../../../../docs/decisions/0073-transactions-across-shards.md)).
 //!
 //! ```text
-//!                       ┌─ met a lock ──────────► parking, until its Release
-//! evaluate ─► conflicts ┤
+//!                       ┌─ met a lock ───────────► waits, until its Release
+//! evaluate ─► scheduler ┤
 //!    ▲                  └─ missed another shard ─► handover ─► the coordinator (cirrus-transactions)
 //!    └──────────────────────────── run ◄────────────────────────────┘
 //! ```
 
-pub(crate) mod conflicts;
 mod contention;
 mod handover;
 mod locked;
-pub(crate) mod parking;
 pub(crate) mod run;
 
 pub use self::contention::{Contention, ContentionMeter};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cirrus_engine::transactions::{Needs, RemoteData, commits};
 use cirrus_engine::{MemoryView, ShardHead, Transaction};
 use cirrus_proto::cipher::Sealer;
-use cirrus_proto::internal::v1::{Age, CommandRecord, Effect, StoredCommit};
+use cirrus_proto::internal::v1::{CommandRecord, Effect, StoredCommit};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use parking_lot::Mutex;
@@ -21,7 +21,7 @@ use crate::shard::mailbox::{CommandResult, Envelope};
 pub(crate) struct OpenIds(Arc<Mutex<BTreeSet<u64>>>);
 
 impl OpenIds {
-    pub(super) fn contains(&self, transaction_id: u64) -> bool {
+    pub(crate) fn contains(&self, transaction_id: u64) -> bool {
         self.0.lock().contains(&transaction_id)
     }
 }
@@ -29,7 +29,6 @@ impl OpenIds {
 /// A transaction that may commit in one term of its home shard, until this is dropped. Its locks are not dropped in the meantime.
 pub struct OpenTransaction {
     id: u64,
-    age: Age,
     term: u64,
     open: OpenIds,
 }
@@ -56,19 +55,23 @@ pub enum RunOutcome {
 /// What the executor gets with the command, and what it tells the coordinator besides the reply.
 pub(crate) struct Run {
     transaction_id: u64,
-    pub(super) age: Age,
     term: u64,
     home_slot: u32,
     pub(crate) remote: Arc<RemoteData>,
     /// If it holds locks, it waits for others only until then.
-    pub(super) parks_until: Option<Instant>,
-    pub(super) discarded: Mutex<Option<RunOutcome>>,
+    pub(crate) parks_until: Option<Instant>,
+    discarded: Mutex<Option<RunOutcome>>,
     commit: Mutex<Option<Box<StoredCommit>>>,
 }
 
 impl Run {
+    /// Tells the coordinator why the run has had no effect.
+    pub(crate) fn discard(&self, outcome: RunOutcome) {
+        *self.discarded.lock() = Some(outcome);
+    }
+
     /// Whether the locks are certain to be held, and the values that were read under them are not those of an erased user.
-    pub(super) fn may_commit(&self, open: &OpenIds, term: u64, sealer: Option<&dyn Sealer>) -> bool {
+    pub(crate) fn may_commit(&self, open: &OpenIds, term: u64, sealer: Option<&dyn Sealer>) -> bool {
         let generation =
             |user| sealer.and_then(|sealer| sealer.generation_of(user)).map_or(0, |holder| holder.generation);
         self.term == term
@@ -102,11 +105,11 @@ impl OpenTransaction {
     ///
     /// # Errors
     /// NOT_LEADER, NO_LEADER.
-    pub fn new(home: &Shard, id: u64, age: Age) -> Result<OpenTransaction, Failure> {
+    pub fn new(home: &Shard, id: u64) -> Result<OpenTransaction, Failure> {
         let term = Some(home.leader.borrow()).filter(|view| view.is_here).map(|view| view.term);
         let term = term.ok_or_else(|| home.elsewhere())?;
         home.open.0.lock().insert(id);
-        Ok(OpenTransaction { id, age, term, open: home.open.clone() })
+        Ok(OpenTransaction { id, term, open: home.open.clone() })
     }
 
     /// Returns its id.
@@ -125,13 +128,12 @@ impl OpenTransaction {
     ) -> RunOutcome {
         let client = &handover.envelope;
         // From here on, a client that gives up cannot be told that nothing has happened.
-        if !client.claim() || client.reply_to.is_closed() {
+        if !client.ticket.claim() || client.reply_to.is_closed() {
             let failure = Failure::new(Reason::DeadlineExceeded, "the client has given up");
             return RunOutcome::Ended(Box::new(Err(failure)), None);
         }
         let run = Arc::new(Run {
             transaction_id: self.id,
-            age: self.age,
             term: self.term,
             home_slot: handover.home_slot,
             parks_until: (!remote.receipts().is_empty()).then_some(parks_until),
@@ -139,14 +141,16 @@ impl OpenTransaction {
             discarded: Mutex::default(),
             commit: Mutex::default(),
         });
-        let (mut envelope, submitted) = Envelope::new(home.id, client.command.clone(), client.deadline, false);
-        (envelope.run, envelope.span) = (Some(run.clone()), client.span.clone());
+        let (mut envelope, submitted) = Envelope::new(home.id, client.command.clone(), client.deadline);
+        envelope.run = Some(run.clone());
+        envelope.span = client.span.clone();
+        envelope.place = Some(handover.guard.place);
         let result = match home.mailbox.submit_beyond_bound(envelope) {
             Ok(()) => submitted.outcome().await,
             Err(_) => Err(home.elsewhere()),
         };
         if let Some(discarded) = run.discarded.lock().take() {
-            client.unclaim();
+            client.ticket.unclaim();
             return discarded;
         }
         let commit = run.commit.lock().take();

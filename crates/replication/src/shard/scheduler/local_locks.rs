@@ -1,0 +1,84 @@
+//! Locks that exist only in a leader's memory. A SQL transaction holds one on its database.
+//!
+//! They only keep their holders from failing: a holder's commit checks by itself that what it has read is unchanged. So it does no harm
+//! that another leader, or the new shard of a split, knows nothing of them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::Event;
+use crate::shard::mailbox::Mailbox;
+
+/// An exclusive lock in the memory of a shard's leader. Dropping this releases it.
+pub struct LocalLock {
+    pub(crate) request: Arc<LockRequest>,
+    mailbox: Mailbox,
+}
+
+/// What a lock's holder and the scheduler share.
+pub(crate) struct LockRequest {
+    pub(super) id: u64,
+    pub(super) key: Bytes,
+    is_dropped: AtomicBool,
+    /// When the last of the commands that wait for the lock gives up.
+    wanted_until: Mutex<Option<Instant>>,
+}
+
+impl LocalLock {
+    /// Creates a lock that is not granted yet.
+    pub(crate) fn request(key: Bytes, mailbox: &Mailbox) -> LocalLock {
+        let request =
+            LockRequest { id: rand::random(), key, is_dropped: AtomicBool::new(false), wanted_until: Mutex::new(None) };
+        LocalLock { request: Arc::new(request), mailbox: mailbox.clone() }
+    }
+
+    /// Whether a command waits for this lock. One whose client has left counts until its deadline.
+    pub fn is_contended(&self) -> bool {
+        self.request.wanted_until.lock().is_some_and(|until| Instant::now() < until)
+    }
+}
+
+impl Drop for LocalLock {
+    fn drop(&mut self) {
+        self.request.is_dropped.store(true, Ordering::Release);
+        self.mailbox.notify(Event::Unlocked(self.request.clone()));
+    }
+}
+
+impl LockRequest {
+    pub(super) fn note_waiter(&self, gives_up_at: Instant) {
+        let mut wanted_until = self.wanted_until.lock();
+        *wanted_until = wanted_until.max(Some(gives_up_at));
+    }
+}
+
+/// The holders of a shard's local locks, by key.
+#[derive(Default)]
+pub(crate) struct LocalLocks(BTreeMap<Bytes, Arc<LockRequest>>);
+
+impl LocalLocks {
+    pub(crate) fn holder(&self, key: &[u8]) -> Option<&Arc<LockRequest>> {
+        self.0.get(key)
+    }
+
+    pub(super) fn grant(&mut self, request: &Arc<LockRequest>) {
+        // The release of a dropped request may have been handled already, and no other would follow.
+        if request.is_dropped.load(Ordering::Acquire) {
+            return;
+        }
+        let other_holder = self.0.insert(request.key.clone(), request.clone());
+        assert!(other_holder.is_none(), "a command was evaluated while the lock that it takes was held");
+    }
+
+    /// Does nothing if the request was never granted.
+    pub(super) fn release(&mut self, request: &LockRequest) {
+        if self.holder(&request.key).is_some_and(|holder| holder.id == request.id) {
+            self.0.remove(&request.key);
+        }
+    }
+}
