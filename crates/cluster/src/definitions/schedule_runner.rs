@@ -13,13 +13,14 @@ use std::time::Duration;
 
 use cirrus_engine::schedules;
 use cirrus_evaluator::catalog;
+use cirrus_limiter::{Limiter, Tenant};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, RunSchedule, ScheduleTurn, reply};
+use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Schedule, SlotRange};
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::{Replication, Shard};
-use futures::StreamExt as _;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
 use super::schedule_metrics;
@@ -32,8 +33,8 @@ use crate::view::ClusterView;
 const CHECK_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long a schedule pauses after a failed turn.
 const BACKOFF: Duration = Duration::from_millis(200);
-/// Maximum number of concurrent turns in one shard.
-const TURNS_PER_SHARD: usize = 16;
+/// Maximum number of concurrent turns in one shard. No user gets them all, since its turns may wait for its own open transaction.
+const TURNS_PER_SHARD: usize = 64;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a shard keeps the progress of a deleted schedule, so that the delete request can return it.
 const KEEP_FORGOTTEN: Duration = Duration::from_secs(5);
@@ -46,9 +47,14 @@ pub struct ScheduleRunner {
     known: KnownSchedules,
     /// When each schedule is checked next, by the schedule's id.
     checks: HashMap<u64, Instant>,
-    /// The running rounds. A round takes the due turns of one shard. Each shard has at most one round at a time.
-    rounds: JoinSet<Round>,
-    busy: HashSet<u32>,
+    /// The running turns and sweeps. Each is a task of its own, so one that waits for a lock holds up no other.
+    jobs: JoinSet<Ended>,
+    /// The ids of the schedules with a running turn.
+    running: HashSet<u64>,
+    /// Counts the running turns of each shard.
+    limiters: HashMap<u32, Limiter>,
+    /// The shards that are being searched for deleted schedules.
+    sweeping: HashSet<u32>,
     /// The search for deleted schedules in each shard.
     swept: HashMap<u32, Swept>,
     metrics: ScheduleMetrics,
@@ -83,12 +89,10 @@ struct Swept {
     done: bool,
 }
 
-/// The result of one shard's round.
-struct Round {
-    shard_id: u32,
-    turns: Vec<(Arc<Schedule>, RunOutcome)>,
-    /// Whether all deleted schedules have been removed; `None` if the round did not search for them.
-    swept: Option<bool>,
+/// The result of a job.
+enum Ended {
+    Turn { schedule: Arc<Schedule>, outcome: Box<RunOutcome> },
+    Sweep { shard_id: u32, is_complete: bool },
 }
 
 struct RunOutcome {
@@ -105,20 +109,16 @@ impl Task for ScheduleRunner {
         if let Err(failure) = self.refresh() {
             tracing::error!(%failure, "the catalog's schedules are unreadable");
         }
-        Ok(Next::After(self.begin_rounds().saturating_duration_since(Instant::now())))
+        Ok(Next::After(self.begin_jobs().saturating_duration_since(Instant::now())))
     }
 
     async fn wait(&mut self, until: Instant) {
         tokio::select! {
-            Some(ended) = self.rounds.join_next() => match ended {
-                Ok(round) => self.end_round(round),
-                Err(error) => {
-                    // The shard of this round is unknown, so treat no shard as busy. Checking a shard too often does no harm.
-                    tracing::error!(%error, "a round of schedules panicked");
-                    self.busy.clear();
-                }
-            },
+            Some(ended) = self.jobs.join_next() => self.end_job(ended),
             () = tokio::time::sleep_until(until) => {}
+        }
+        while let Some(ended) = self.jobs.try_join_next() {
+            self.end_job(ended);
         }
     }
 }
@@ -133,8 +133,10 @@ impl ScheduleRunner {
             replication: replication.clone(),
             known: KnownSchedules::default(),
             checks: HashMap::new(),
-            rounds: JoinSet::new(),
-            busy: HashSet::new(),
+            jobs: JoinSet::new(),
+            running: HashSet::new(),
+            limiters: HashMap::new(),
+            sweeping: HashSet::new(),
             swept: HashMap::new(),
             metrics: ScheduleMetrics::default(),
         }
@@ -163,8 +165,8 @@ impl ScheduleRunner {
         Ok(())
     }
 
-    /// Begins a round for each shard that this node leads and that has something to do. Returns when to check again.
-    fn begin_rounds(&mut self) -> Instant {
+    /// Begins what is due in the shards that this node leads. Returns when to check again.
+    fn begin_jobs(&mut self) -> Instant {
         let now = Instant::now();
         let mut wake = now + Self::CADENCE.period();
         // A restore loads the progress of schedules before the schedules, and these before other definitions.
@@ -174,39 +176,74 @@ impl ScheduleRunner {
         }
         let leading = self.replication.shards().into_values();
         for shard in leading.filter(|shard| shard.id() != CATALOG_SHARD && shard.leads()) {
-            if self.busy.contains(&shard.id()) {
-                continue;
-            }
             let mut due = Vec::new();
-            for schedule in self.known.in_shard(shard.id()) {
+            for schedule in
+                self.known.in_shard(shard.id()).iter().filter(|schedule| !self.running.contains(&schedule.id))
+            {
                 match self.checks.get(&schedule.id) {
-                    Some(look) if *look > now => wake = wake.min(*look),
+                    Some(check_at) if *check_at > now => wake = wake.min(*check_at),
                     _ => due.push(schedule.clone()),
                 }
             }
-            let there = self.is_sweep_due(&shard, now).then(|| {
-                let there = self.known.in_shard(shard.id()).iter();
-                there.map(|schedule| schedule.id).collect()
-            });
-            if !due.is_empty() || there.is_some() {
-                self.busy.insert(shard.id());
-                self.rounds.spawn(round(shard, due, there));
+            // If there is no room for all, those go first that have waited longest.
+            due.sort_by_key(|schedule| self.checks.get(&schedule.id).copied());
+            for schedule in due {
+                self.begin_turn(&shard, schedule);
+            }
+
+            if !self.sweeping.contains(&shard.id()) && self.is_sweep_due(&shard, now) {
+                self.begin_sweep(shard);
             }
         }
         wake
     }
 
-    fn end_round(&mut self, round: Round) {
-        self.busy.remove(&round.shard_id);
-        for (schedule, turn) in round.turns {
-            self.checks.insert(schedule.id, turn.check_at);
-            if let Some(done) = turn.done {
-                self.metrics.record(&schedule, &done);
+    /// Without a permit, the schedule stays due until another turn has ended.
+    fn begin_turn(&mut self, shard: &Arc<Shard>, schedule: Arc<Schedule>) {
+        let limiter = self.limiters.entry(shard.id()).or_insert_with(|| Limiter::new("schedules", TURNS_PER_SHARD));
+        let Ok(permit) = limiter.try_acquire(Tenant::of_user(routing_key(&schedule.key))) else { return };
+
+        let shard = shard.clone();
+        self.running.insert(schedule.id);
+        self.jobs.spawn(async move {
+            let outcome = run_due_tick(&shard, &schedule).await.unwrap_or_else(|failure| {
+                log_failure(shard.id(), format_args!("running the schedule {}", schedule.name), &failure);
+                RunOutcome { check_at: Instant::now() + BACKOFF, done: None }
+            });
+            drop(permit);
+            Ended::Turn { schedule, outcome: Box::new(outcome) }
+        });
+    }
+
+    fn begin_sweep(&mut self, shard: Arc<Shard>) {
+        let shard_id = shard.id();
+        let existing = self.known.in_shard(shard_id).iter().map(|schedule| schedule.id).collect();
+        self.sweeping.insert(shard_id);
+        self.jobs.spawn(async move { Ended::Sweep { shard_id, is_complete: forget_gone(&shard, &existing).await } });
+    }
+
+    fn end_job(&mut self, ended: Result<Ended, JoinError>) {
+        match ended {
+            Ok(Ended::Turn { schedule, outcome }) => {
+                self.running.remove(&schedule.id);
+                self.checks.insert(schedule.id, outcome.check_at);
+                if let Some(done) = &outcome.done {
+                    self.metrics.record(&schedule, done);
+                }
             }
-        }
-        if let (Some(done), Some(swept)) = (round.swept, self.swept.get_mut(&round.shard_id)) {
-            swept.done = done;
-            swept.since = Instant::now();
+            Ok(Ended::Sweep { shard_id, is_complete }) => {
+                self.sweeping.remove(&shard_id);
+                if let Some(swept) = self.swept.get_mut(&shard_id) {
+                    swept.done = is_complete;
+                    swept.since = Instant::now();
+                }
+            }
+            Err(error) => {
+                // It is unknown which job this was, so treat none as running. Proposing a turn twice does no harm.
+                tracing::error!(%error, "running a schedule panicked");
+                self.running.clear();
+                self.sweeping.clear();
+            }
         }
     }
 
@@ -221,30 +258,6 @@ impl ScheduleRunner {
         }
         !swept.done && now - swept.since >= KEEP_FORGOTTEN
     }
-}
-
-/// Takes one turn of each schedule that may be due. If `there` is set, it contains the ids of the existing schedules, and the progress of
-/// all others is removed from the shard.
-async fn round(shard: Arc<Shard>, due: Vec<Arc<Schedule>>, there: Option<HashSet<u64>>) -> Round {
-    let turns = futures::stream::iter(due).map(|schedule| {
-        let shard = shard.clone();
-        async move {
-            let turn = match run_due_tick(&shard, &schedule).await {
-                Ok(turn) => turn,
-                Err(failure) => {
-                    log_failure(shard.id(), format_args!("running the schedule {}", schedule.name), &failure);
-                    RunOutcome { check_at: Instant::now() + BACKOFF, done: None }
-                }
-            };
-            (schedule, turn)
-        }
-    });
-    let turns = turns.buffer_unordered(TURNS_PER_SHARD).collect().await;
-    let swept = match there {
-        None => None,
-        Some(there) => Some(forget_gone(&shard, &there).await),
-    };
-    Round { shard_id: shard.id(), turns, swept }
 }
 
 /// Runs the schedule's due tick, if any.

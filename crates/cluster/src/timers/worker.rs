@@ -14,6 +14,7 @@ use bytes::Bytes;
 use cirrus_engine::Transaction;
 use cirrus_engine::tables::timer_keys::record_key;
 use cirrus_engine::timers::DueScan;
+use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Done, RunTimer, TimerOutcome, TimerTurn, reply};
@@ -37,7 +38,7 @@ const ROUND_COMMANDS_MAX: u128 = 256;
 const FIRST_ESTIMATE: Duration = Duration::from_millis(1);
 /// How much longer than expected a round may take, before the next one begins.
 const PATIENCE: Duration = Duration::from_millis(25);
-/// Maximum number of commands without a reply.
+/// Maximum number of commands without a reply. No user gets them all, since its commands may wait for its own open transaction.
 const RUNNING_MAX: usize = 1024;
 /// Maximum number of one queue's messages in a round.
 const QUEUE_COMMANDS_MAX: u64 = 32;
@@ -72,9 +73,10 @@ pub(super) struct Worker {
     router: Arc<Router>,
     shard: Arc<Shard>,
     running: FuturesUnordered<BoxFuture<'static, Ended>>,
-    /// The timers and queues in `running`, and the number of their commands.
+    /// The timers and queues in `running`.
     started: BTreeSet<Bytes>,
-    commands: usize,
+    /// Counts their commands.
+    commands: Limiter,
     /// How many of these go to other shards, by sender.
     crossing: BTreeMap<Bytes, usize>,
     /// How long recent handlers have taken.
@@ -92,7 +94,7 @@ impl Worker {
             shard,
             running: FuturesUnordered::new(),
             started: BTreeSet::new(),
-            commands: 0,
+            commands: Limiter::new("timers and messages", RUNNING_MAX),
             crossing: BTreeMap::new(),
             estimate: None,
             slices: TimeSlices::default(),
@@ -151,7 +153,7 @@ impl Worker {
         if !self.shard.leads() {
             return Err(self.shard.elsewhere());
         }
-        while self.commands >= RUNNING_MAX {
+        while self.commands.in_use() >= RUNNING_MAX {
             self.collect(Instant::now() + PATIENCE).await?;
         }
         let estimate = self.estimate.unwrap_or(FIRST_ESTIMATE);
@@ -178,6 +180,8 @@ impl Worker {
             count = count.min(CROSSING_MAX - self.crossing.get(&id.user).unwrap_or(&0));
         }
         count = if self.started.contains(&key) { 0 } else { self.slices.take(&user, count) };
+        let permits = self.acquire(&user, count);
+        let count = permits.len();
         if count == 0 {
             return Ok(0);
         }
@@ -185,10 +189,20 @@ impl Worker {
         if crosses {
             *self.crossing.entry(id.user.clone()).or_default() += count;
         }
-        self.commands += count;
-        let turns = futures::future::join_all((0..count).map(|_| turn(self.shard.clone(), id.clone())));
+        let turns =
+            futures::future::join_all(permits.into_iter().map(|permit| turn(self.shard.clone(), id.clone(), permit)));
         self.running.push(turns.map(move |turns| Ended { key, user, crosses, turns }).boxed());
         Ok(count)
+    }
+
+    /// Takes up to `count` permits. A user who gets fewer is left out for a moment, so that its timers keep their order.
+    fn acquire(&mut self, user: &Bytes, count: usize) -> Vec<Permit> {
+        let tenant = Tenant::of_user(user);
+        let permits: Vec<Permit> = (0..count).map_while(|_| self.commands.try_acquire(tenant).ok()).collect();
+        if permits.len() < count {
+            self.slices.pause(user, Instant::now() + PATIENCE);
+        }
+        permits
     }
 
     /// Takes the replies until all have arrived, or until a time.
@@ -199,7 +213,6 @@ impl Worker {
             if let Some((sender, count)) = crosses.then(|| self.crossing.remove_entry(&user)).flatten() {
                 self.crossing.extend((count > turns.len()).then(|| (sender, count - turns.len())));
             }
-            self.commands -= turns.len();
             for turn in turns {
                 let TimerTurn { took_us, pause_ms, .. } = turn?;
                 if pause_ms > 0 {
@@ -228,13 +241,20 @@ impl Worker {
 }
 
 /// Makes one attempt. Fails if the shard as a whole cannot run timers at the moment.
-async fn turn(shard: Arc<Shard>, id: TimerId) -> Result<TimerTurn, Failure> {
+async fn turn(shard: Arc<Shard>, id: TimerId, _permit: Permit) -> Result<TimerTurn, Failure> {
     let kind = if id.receiver.is_empty() { "timer" } else { "message" };
     let turn = match propose(&shard, RunTimer { id: Some(id.clone()), failure: None }).await {
         Ok(turn) => turn,
-        Err(failure) if matches!(failure.reason, Reason::MailboxFull | Reason::ShuttingDown) => return Err(failure),
+        Err(failure) if failure.reason == Reason::ShuttingDown => return Err(failure),
+        // It may be only this user's share that is used up.
+        Err(failure) if failure.reason == Reason::MailboxFull => return Ok(paused()),
         // The cause may be in another shard, or in this timer alone. It must make way for the others.
-        Err(failure) => propose(&shard, RunTimer { id: Some(id), failure: Some(failure.into()) }).await?,
+        Err(failure) => match propose(&shard, RunTimer { id: Some(id), failure: Some(failure.into()) }).await {
+            Err(failure) if matches!(failure.reason, Reason::MailboxFull | Reason::DeadlineExceeded) => {
+                return Ok(paused());
+            }
+            recorded => recorded?,
+        },
     };
     let outcome = match turn.outcome() {
         TimerOutcome::Unspecified => return Ok(turn),
@@ -252,6 +272,11 @@ async fn turn(shard: Arc<Shard>, id: TimerId) -> Result<TimerTurn, Failure> {
     metrics::counter!("cirrus_timer_attempts_total", "kind" => kind, "outcome" => outcome).increment(1);
     metrics::histogram!("cirrus_timer_lateness_seconds").record(Duration::from_millis(turn.late_ms));
     Ok(turn)
+}
+
+/// Returns a turn that has not run, after which its user is left out for a while.
+fn paused() -> TimerTurn {
+    TimerTurn { pause_ms: BACKOFF.as_millis() as u64, ..TimerTurn::default() }
 }
 
 async fn propose(shard: &Shard, request: RunTimer) -> Result<TimerTurn, Failure> {
