@@ -5,7 +5,8 @@
 //! (`audit`). It does no I/O, and the time is a parameter.
 //!
 //! Invariants:
-//! - Deny beats allow, and no rule means no.
+//! - Deny beats allow, and no rule means no. Only `sql` and `ddl` need no rule, since they narrow `read` and `write`.
+//! - No general rule allows scripts.
 //! - A derived token never allows more, or lives longer, than the credentials from which it was derived.
 //! - Once a cluster has an administrator, no change leaves it without one.
 //! - No error and no audit event contains a password, a token or a value.
@@ -24,7 +25,7 @@ pub mod token;
 
 pub use audit::{Audit, AuditLevel, Listening, Queued};
 pub use policy::{ADMINISTRATOR, Decision, Policy};
-pub use rule::{Action, Resource, Rule};
+pub use rule::{Action, Resource, Rule, SCRIPT_PROCEDURE};
 
 use cirrus_proto::{Failure, Reason};
 

@@ -4,6 +4,7 @@ use cirrus_engine::{Right, describe, describe_query};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Command, Query};
 use cirrus_proto::v1::{CallRequest, SqlDatabase};
+use cirrus_sql::text::{may_change_schema, script_may_change_schema};
 
 use crate::{Action, Resource};
 
@@ -26,6 +27,15 @@ pub fn of_query(query: &Query, check: Check<'_>) -> Result<(), Failure> {
     of_right(describe_query(query).right, check)
 }
 
+/// Checks what it takes to read databases with the caller's own SQL.
+///
+/// # Errors
+/// The first error of `check`.
+pub fn of_sql_query(databases: Resource<'_>, check: Check<'_>) -> Result<(), Failure> {
+    check(Action::Read, databases)?;
+    check(Action::Sql, databases)
+}
+
 fn of_right(right: Right<'_>, check: Check<'_>) -> Result<(), Failure> {
     match right {
         Right::ReadKey(key) => check(Action::Read, Resource::Key(key)),
@@ -34,6 +44,19 @@ fn of_right(right: Right<'_>, check: Check<'_>) -> Result<(), Failure> {
         Right::ReadDatabase(named) => check(Action::Read, database(named)?),
         Right::WriteDatabase(named) => check(Action::Write, database(named)?),
         Right::ListDatabases(dbname) => check(Action::Read, Resource::Databases(dbname)),
+        Right::QueryDatabase(named) => of_sql_query(database(named)?, check),
+        Right::QueryDatabases(dbname) => of_sql_query(Resource::Databases(dbname), check),
+        Right::SendSql { database: named, statements, are_scripts } => {
+            let resource = database(named)?;
+            check(Action::Sql, resource)?;
+
+            let is_ddl = if are_scripts { script_may_change_schema } else { may_change_schema };
+            if statements.iter().any(|statement| is_ddl(&statement.sql)) {
+                check(Action::Ddl, resource)?;
+            }
+            Ok(())
+        }
+        Right::ChangeTables(named) => check(Action::Ddl, database(named)?),
         Right::Call { request, read_only } => of_call(request, read_only, check),
         Right::Internal(what) => check(Action::Access, Resource::Request(what)),
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Caller, CallerKind, StoredAccess, StoredAccount};
 use cirrus_proto::v1::{Quota, Role};
-use cirrus_proto::{Failure, Reason, time};
+use cirrus_proto::{Failure, Reason, feature_level, time};
 use hashbrown::HashMap;
 
 use crate::rule::Variables;
@@ -38,9 +38,11 @@ impl Decision<'_> {
 
     /// Returns the failure for a caller who was denied something.
     pub fn refusal(&self, who: &str, action: Action, resource: &Resource<'_>) -> Failure {
-        let what = match action.is_administration() {
-            true => format!("lacks the right \"{}\" for", action.name()),
-            false => format!("may not {}", action.name()),
+        let what = match action {
+            Action::Sql => "may not send SQL to".to_owned(),
+            Action::Ddl => "may not change the schema of".to_owned(),
+            _ if action.is_administration() => format!("lacks the right \"{}\" for", action.name()),
+            _ => format!("may not {}", action.name()),
         };
         Failure::new(Reason::PermissionDenied, format!("{who} {what} {resource}: {self}"))
             .with("action", action.name())
@@ -104,6 +106,11 @@ impl Policy {
     /// Whether rights are checked: whether there is an administrator, which is an account with the right `access`.
     pub fn is_enforced(&self) -> bool {
         self.is_enforced
+    }
+
+    /// Returns the feature level from which all nodes can read these rules. An older node would refuse every request.
+    pub fn feature_level(&self) -> u32 {
+        self.roles.values().flatten().map(|rule| rule.feature_level).max().unwrap_or(feature_level::FIRST)
     }
 
     /// Returns the quota that applies to a user.
@@ -174,7 +181,10 @@ impl Policy {
 
     /// Decides for a caller that [`Policy::check_caller`] has accepted.
     pub fn decide<'p>(&'p self, caller: &'p Caller, action: Action, resource: &Resource<'_>) -> Decision<'p> {
-        let only_reads = action == Action::Read || matches!(resource, Resource::Call { read_only: true, .. });
+        // What SQL or a script writes is decided separately.
+        let only_reads = action == Action::Read
+            || action.is_implied()
+            || matches!(resource, Resource::Call { read_only: true, .. } | Resource::Script(_));
         match () {
             () if !self.is_enforced => {
                 Decision::because(true, "the cluster has no administrator, and checks no rights")
@@ -186,9 +196,27 @@ impl Policy {
             }
             () => {
                 let variables = Variables { own: Some(&caller.name), of_call: &[] };
-                self.by_roles(self.roles_of(caller), &caller.only_roles, action, resource, variables)
+                let decision = self.by_roles(self.roles_of(caller), &caller.only_roles, action, resource, variables);
+                match resource {
+                    _ if !decision.role.is_empty() => decision,
+                    _ if action.is_implied() => {
+                        Decision::because(true, "it comes with read and write, and no rule denies it")
+                    }
+                    Resource::Script(_) => self.decide_script_without_rule(caller),
+                    _ => decision,
+                }
             }
         }
+    }
+
+    /// An administrator could grant itself scripts. The narrower tokens that it gives to others could not.
+    fn decide_script_without_rule(&self, caller: &Caller) -> Decision<'static> {
+        let has_role = |roles: &[String]| roles.iter().any(|role| role == ADMINISTRATOR);
+        let keeps_role = caller.only_roles.is_empty() || has_role(&caller.only_roles);
+        if has_role(self.roles_of(caller)) && keeps_role && caller.only_user.is_empty() && !caller.read_only {
+            return Decision::because(true, "the role admin may run scripts");
+        }
+        Decision::because(false, "scripts need the rule \"allow call procedure=redis.eval\"")
     }
 
     /// Decides for a running procedure. `users` are those of the call's keys. `is_reached` says whether the function's declaration

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use cirrus_proto::feature_level;
 use cirrus_proto::name::{ProcedureName, is_name};
 use cirrus_proto::routing::routing_key;
 use percent_encoding::percent_decode_str;
@@ -10,6 +11,8 @@ use percent_encoding::percent_decode_str;
 const RULE_BYTES_MAX: usize = 1024;
 /// Longer keys are cut in messages.
 const SHOWN_BYTES_MAX: usize = 200;
+/// The name by which rules allow or deny Redis's scripts and functions.
+pub const SCRIPT_PROCEDURE: &str = "redis.eval";
 
 /// What a caller wants to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +23,10 @@ pub enum Action {
     Write,
     /// Call a procedure.
     Call,
+    /// Send SQL text.
+    Sql,
+    /// Change a database's tables and other objects, also by importing or removing it.
+    Ddl,
     /// Manage libraries and schedules, and see their sources, logs and running calls.
     Upload,
     /// Manage schemas.
@@ -34,10 +41,12 @@ pub enum Action {
     Audit,
 }
 
-const ACTIONS: [(&str, Action); 9] = [
+const ACTIONS: [(&str, Action); 11] = [
     ("read", Action::Read),
     ("write", Action::Write),
     ("call", Action::Call),
+    ("sql", Action::Sql),
+    ("ddl", Action::Ddl),
     ("upload", Action::Upload),
     ("schema", Action::Schema),
     ("cluster", Action::Cluster),
@@ -46,7 +55,9 @@ const ACTIONS: [(&str, Action); 9] = [
     ("audit", Action::Audit),
 ];
 /// The bits of the actions that concern data. Only these have conditions.
-const ON_DATA: u16 = 0b111;
+const ON_DATA: u16 = Action::Read.bit() | Action::Write.bit() | Action::Call.bit() | IMPLIED;
+/// The bits of the actions that come with `read` and `write`, unless a rule denies them.
+const IMPLIED: u16 = Action::Sql.bit() | Action::Ddl.bit();
 
 impl Action {
     /// Returns the action with this name.
@@ -69,7 +80,12 @@ impl Action {
         self.bit() & ON_DATA == 0
     }
 
-    fn bit(self) -> u16 {
+    /// Whether the action comes with `read` and `write`, unless a rule denies it. A request always needs one of these, too.
+    pub fn is_implied(self) -> bool {
+        self.bit() & IMPLIED != 0
+    }
+
+    const fn bit(self) -> u16 {
         1 << self as u16
     }
 }
@@ -96,6 +112,8 @@ pub enum Resource<'a> {
         /// Whether the call cannot write.
         read_only: bool,
     },
+    /// Redis's scripts and functions, in a request with this key.
+    Script(&'a [u8]),
     /// An administrator's request, in words.
     Request(&'a str),
 }
@@ -121,6 +139,7 @@ impl fmt::Display for Resource<'_> {
             Resource::Call { procedure, key, .. } => {
                 write!(f, "{} with key {}", shown(procedure.as_bytes()), shown_key(key))
             }
+            Resource::Script(key) => write!(f, "{SCRIPT_PROCEDURE} with key {}", shown_key(key)),
             Resource::Request(request) => f.write_str(&shown(request.as_bytes())),
         }
     }
@@ -130,7 +149,7 @@ impl<'a> Resource<'a> {
     /// Returns the user who owns all of the resource, if there is one.
     pub fn user(&self) -> Option<&'a [u8]> {
         match *self {
-            Resource::Key(key) | Resource::Call { key, .. } => Some(routing_key(key)),
+            Resource::Key(key) | Resource::Script(key) | Resource::Call { key, .. } => Some(routing_key(key)),
             // Without a complete hash tag, longer keys belong to other users.
             Resource::Prefix(prefix) => Some(routing_key(prefix)).filter(|tag| tag.len() < prefix.len()),
             Resource::User(user) | Resource::Database(user, _) => Some(user),
@@ -161,6 +180,8 @@ pub struct Rule {
     pub(crate) text: String,
     pub(crate) denies: bool,
     actions: u16,
+    /// The feature level from which all nodes can read the rule.
+    pub(crate) feature_level: u32,
     prefix: Option<Vec<u8>>,
     user: Option<User>,
     dbname: Option<String>,
@@ -190,20 +211,36 @@ impl Rule {
         if text.contains(|letter: char| letter.is_control() && !letter.is_whitespace()) {
             return Err("write a control character as %XX".to_owned());
         }
-        let actions = match *actions {
+        let is_all = *actions == "all";
+        let mut actions = match *actions {
             "all" if conditions.is_empty() => u16::MAX,
             "all" => ON_DATA,
             names => {
                 names.split(',').try_fold(0, |bits, name| Action::parse(name).map(|action| bits | action.bit()))?
             }
         };
+        let names_implied = !is_all && actions & IMPLIED != 0;
+        let feature_level = if names_implied { feature_level::TRANSACTIONS } else { feature_level::FIRST };
+        // An imported file brings SQL in its views and triggers.
+        if actions & Action::Sql.bit() != 0 {
+            actions |= Action::Ddl.bit();
+        }
+
         let (text, denies) = (words.join(" "), *effect == "deny");
-        let mut rule = Rule { text, denies, actions, prefix: None, user: None, dbname: None, procedure: None };
+        let mut rule =
+            Rule { text, denies, actions, feature_level, prefix: None, user: None, dbname: None, procedure: None };
         for condition in conditions {
             rule.add(condition)?;
         }
         match () {
-            () if !conditions.is_empty() && actions & !ON_DATA != 0 => Err("only read, write and call have conditions"),
+            () if !conditions.is_empty() && actions & !ON_DATA != 0 => {
+                Err("only read, write, call, sql and ddl have conditions")
+            }
+            // "allow sql" would look as if it left out DDL.
+            () if names_implied && !denies => Err("sql and ddl come with read and write, and can only be denied"),
+            () if names_implied && rule.prefix.is_some() => {
+                Err("sql and ddl are for databases, and prefix= is for keys")
+            }
             () if rule.procedure.is_some() && actions != Action::Call.bit() => Err("procedure= is only for call"),
             () if rule.dbname.is_some() && (rule.prefix.is_some() || actions == Action::Call.bit()) => {
                 Err("dbname= is for databases, and prefix= and call are for keys")
@@ -261,6 +298,10 @@ impl Rule {
             }
             Resource::Databases(dbname) => self.prefix.is_none() && dbname.map_or(self.dbname.is_none(), has_dbname),
             Resource::Call { procedure, key, .. } => has_key(key) && self.names(procedure),
+            Resource::Script(key) => {
+                let names_function = matches!(self.procedure, Some((_, Some(_))));
+                (self.denies || names_function) && has_key(key) && self.names(SCRIPT_PROCEDURE)
+            }
             Resource::Request(_) => true,
         };
         fits && self.user.as_ref().is_none_or(|user| {
@@ -279,7 +320,7 @@ impl Rule {
         if self.denies {
             // A call reaches all keys of its user, whichever of them it names.
             let is_denied = |user| is_in_name(user) || Resource::Prefix(prefix).user() == Some(user);
-            let is_call = matches!(resource, Resource::Call { .. });
+            let is_call = matches!(resource, Resource::Call { .. } | Resource::Script(_));
             return key.starts_with(prefix) || is_call && resource.user().is_some_and(is_denied);
         }
         let names_users = || self.user.is_some() || prefix.contains(&b'{');

@@ -44,7 +44,7 @@ pub fn describe_query(query: &Query) -> QueryDescription<'_> {
         }
         Some(Kind::SqlQuery(request)) => {
             let database = request.database.as_ref();
-            (Scope::Database(database), Right::ReadDatabase(database), Source::Databases)
+            (Scope::Database(database), Right::QueryDatabase(database), Source::Databases)
         }
         Some(Kind::SqlDescribe(request)) => {
             let database = request.database.as_ref();
@@ -57,7 +57,7 @@ pub fn describe_query(query: &Query) -> QueryDescription<'_> {
         Some(Kind::SqlQueryAll(page)) => {
             let dbname = page.request.as_ref().map(|request| &request.dbname[..]);
             let slots = page.range.as_ref().and_then(|range| range.slots);
-            (Scope::Slots(slots), Right::ListDatabases(dbname), Source::Databases)
+            (Scope::Slots(slots), Right::QueryDatabases(dbname), Source::Databases)
         }
         Some(Kind::SqlTryUpgrade(trial)) => (Scope::Database(trial.database.as_ref()), INTERNAL, Source::Databases),
         Some(Kind::Timers(request)) => (Scope::Slots(request.slots), INTERNAL, Source::State),

@@ -7,7 +7,7 @@ use cirrus_engine::{AnyKey, KeyScope, Transaction};
 use cirrus_proto::internal::v1::{Caller, Command};
 use cirrus_proto::v1::{RedisExecuteRequest, RedisExecuteResponse};
 use cirrus_proto::{Failure, Principal};
-use cirrus_redis::{Pace, Scope};
+use cirrus_redis::{Pace, Scope, names};
 
 use crate::rights::Rights;
 
@@ -23,7 +23,7 @@ pub(crate) fn run(
     let policy = rights.policy();
     let scope: &dyn Scope = match command.principal() {
         Principal::Client(caller) if policy.is_enforced() => {
-            &CallerScope { rights, policy: &policy, caller, writable: RefCell::default() }
+            &CallerScope { rights, policy: &policy, caller, request_key: &request.key, writable: RefCell::default() }
         }
         _ => &AnyKey,
     };
@@ -35,6 +35,7 @@ struct CallerScope<'a> {
     rights: &'a Rights,
     policy: &'a Policy,
     caller: &'a Caller,
+    request_key: &'a [u8],
     /// The last key that was allowed to change. One command asks for it several times.
     writable: RefCell<Option<Vec<u8>>>,
 }
@@ -53,6 +54,10 @@ impl KeyScope for CallerScope<'_> {
     fn check_write(&self, key: &[u8]) -> Result<(), Failure> {
         if self.writable.borrow().as_deref() != Some(key) {
             self.require(Action::Write, &Resource::Key(key))?;
+            // Whoever writes this hash chooses the code that others run with FCALL.
+            if key.starts_with(names::FUNCTIONS) {
+                self.require(Action::Call, &Resource::Script(key))?;
+            }
             self.writable.replace(Some(key.to_vec()));
         }
         Ok(())
@@ -69,12 +74,7 @@ impl KeyScope for CallerScope<'_> {
 }
 
 impl Scope for CallerScope<'_> {
-    /// Tokens for one user are given to strangers, and code that is written for it can outlast its limit (see `cirrus-procedures`).
     fn check_scripts(&self) -> Result<(), Failure> {
-        if self.caller.only_user.is_empty() {
-            return Ok(());
-        }
-        let key = &cirrus_proto::routing::key_of_user(&self.caller.only_user);
-        self.require(Action::Call, &Resource::Call { procedure: "redis.eval", key, read_only: true })
+        self.require(Action::Call, &Resource::Script(self.request_key))
     }
 }

@@ -265,6 +265,8 @@ impl Rights {
     ) -> Result<(), Failure> {
         let level = match action {
             _ if !decision.allowed => AuditLevel::Denials,
+            // The request's `read` or `write` has its own event.
+            Action::Sql | Action::Ddl => return Ok(()),
             Action::Read => AuditLevel::Reads,
             Action::Write | Action::Call => AuditLevel::Writes,
             _ => AuditLevel::Administration,

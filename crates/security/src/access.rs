@@ -61,7 +61,7 @@ impl AccessControl {
             let before = Policy::new(access.clone())?;
             rights.check_quietly(&before, caller, |check| check(Action::Access, Resource::Request(&description)))?;
             *access = changes::apply(&before, &change, self.cluster.now_ms())?;
-            Ok(())
+            self.cluster.check_feature_level(Policy::new(access.clone())?.feature_level())
         };
         let ((), index) = self.records.change_record(deadline, apply).await?;
         self.nodes.put_into_force(index, deadline).await?;
@@ -73,8 +73,10 @@ impl AccessControl {
         let merge = |access: &mut StoredAccess| {
             let before = Policy::new(access.clone())?;
             changes::merge(access, restored);
+            let after = Policy::new(access.clone())?;
+            self.cluster.check_feature_level(after.feature_level())?;
             // Nobody has credentials for a cluster that checks no rights, so a restored administrator would lock everybody out.
-            if !before.is_enforced() && Policy::new(access.clone())?.is_enforced() {
+            if !before.is_enforced() && after.is_enforced() {
                 access.accounts.clone_from(&before.stored().accounts);
             }
             Ok(())

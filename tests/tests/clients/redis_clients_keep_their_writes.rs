@@ -67,11 +67,12 @@ async fn a_killed_leader_is_invisible_to_workers_subscribers_scripts_and_watcher
 async fn a_token_reaches_only_what_its_roles_and_its_user_allow() -> TestResult {
     let cluster = TestCluster::secure(1, 2, "").await?;
     let (cirrus, mut redis) = (cluster.command_line(), cluster.redis(1).await?);
-    let narrow =
-        cluster.account("cache", &["allow read,write prefix={db0}cache:", "allow read prefix={db0}shared"]).await?;
+    let rules =
+        ["allow read,write prefix={db0}cache:", "allow read prefix={db0}shared", "allow call procedure=redis.eval"];
+    let narrow = cluster.account("cache", &rules).await?;
     let ada = cirrus.token(&["--only-user", "ada"]).await?;
     let (mut stranger, token) =
-        (cluster.redis(1).await?, cirrus.token(&["--account", "cache", "--only-user", "db0"]).await?);
+        (cluster.redis(1).await?, cluster.account("general", &["allow read,write,call"]).await?);
     stranger.expect(&format!("AUTH {token}\nEVAL return 1 cache:l"), "-NOPERM…").await?;
     let denials = cirrus.succeeds(&["audit", "follow", "--denied", "--since", "1 hour ago", "--until-now"]).await?;
     assert!(!denials.contains("authenticate Redis"), "{denials}");

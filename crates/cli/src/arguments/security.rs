@@ -120,6 +120,7 @@ pub(crate) enum RoleCommand {
 const RULES: &str =
     "A rule is: allow|deny ACTION[,ACTION…] [prefix=P] [user=U] [dbname=D] [procedure=LIBRARY[.FUNCTION]]
 Actions on data: read, write, call. Administration: upload, schema, cluster, backup, access, audit. Or: all.
+read and write include SQL, unless you add 'deny sql' or 'deny ddl'. Redis's scripts need 'allow call procedure=redis.eval'.
 user=$self stands for the caller's name. Deny beats allow, and no rule means no.";
 
 #[derive(Debug, Subcommand)]
@@ -180,7 +181,7 @@ pub(crate) enum AuthCommand {
     Test {
         /// A token, or the name of an account.
         who: String,
-        /// get|put|delete|incr KEY, scan|watch PREFIX, query|exec USER/DBNAME, call PROCEDURE KEY, or an action such as backup.
+        /// get|put|delete|incr KEY, scan|watch PREFIX, query|exec|ddl USER/DBNAME, call PROCEDURE KEY, or an action such as backup.
         #[arg(required = true, num_args = 1..=3)]
         request: Vec<OsString>,
     },

@@ -57,7 +57,7 @@ impl Description for BatchRequest {
             Operation::Put(put) => put.rights(require),
             Operation::Delete(delete) => delete.rights(require),
             Operation::Increment(increment) => increment.rights(require),
-            Operation::Sql(request) => sql::require_both(request.database.as_ref(), require),
+            Operation::Sql(request) => sql::require_execute(request, false, require),
         })
     }
 }

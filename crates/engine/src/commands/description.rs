@@ -3,7 +3,7 @@
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::reply;
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{CallRequest, Cause, RequestId, SqlDatabase};
+use cirrus_proto::v1::{CallRequest, Cause, RequestId, SqlDatabase, SqlStatement};
 use cirrus_proto::{CATALOG_SHARD, Failure};
 
 use super::scope::Scope;
@@ -167,6 +167,21 @@ pub enum Right<'a> {
     WriteDatabase(Option<&'a SqlDatabase>),
     /// To list the databases with one dbname, or with any.
     ListDatabases(Option<&'a str>),
+    /// To read a database with the caller's own SQL, which cannot write.
+    QueryDatabase(Option<&'a SqlDatabase>),
+    /// The same for all databases with one dbname.
+    QueryDatabases(Option<&'a str>),
+    /// To send SQL that may write. The rights to read and to write are stated separately.
+    SendSql {
+        /// Where it runs.
+        database: Option<&'a SqlDatabase>,
+        /// What they do decides whether [`Right::ChangeTables`] is needed as well.
+        statements: &'a [SqlStatement],
+        /// Whether each text may hold several statements.
+        are_scripts: bool,
+    },
+    /// To create, alter or drop a database's tables and other objects.
+    ChangeTables(Option<&'a SqlDatabase>),
     /// To make a call.
     Call {
         /// The call.

@@ -36,7 +36,7 @@ impl Description for SqlExecute {
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        require_both(self.scope().databases().next(), require)
+        require_execute(required(self.request.as_ref())?, self.scripts, require)
     }
 }
 
@@ -64,8 +64,10 @@ impl Description for SqlRemove {
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        let database = self.scope().databases().next();
         // The answer shows whether the database existed.
-        require_both(self.scope().databases().next(), require)
+        require_both(database, require)?;
+        require(Right::ChangeTables(database))
     }
 }
 
@@ -87,7 +89,9 @@ impl Description for SqlImport {
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
         // The answer shows whether the database existed.
-        require_both(self.database.as_ref(), require)
+        require_both(self.database.as_ref(), require)?;
+        // The file brings its own tables, views and triggers.
+        require(Right::ChangeTables(self.database.as_ref()))
     }
 }
 
@@ -124,7 +128,15 @@ impl Description for SqlRunRequest {
 
     /// The right to write is checked once SQLite has found that the statement writes.
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        require(Right::ReadDatabase(self.database.as_ref()))
+        let database = self.database.as_ref();
+        match &self.action {
+            Some(Action::Statement(statement)) => {
+                require(Right::ReadDatabase(database))?;
+                require(Right::SendSql { database, statements: std::slice::from_ref(statement), are_scripts: false })
+            }
+            Some(Action::Describe(_)) => require(Right::QueryDatabase(database)),
+            Some(Action::Close(_)) | None => require(Right::ReadDatabase(database)),
+        }
     }
 }
 
@@ -161,7 +173,17 @@ impl Description for SqlCommit {
     }
 }
 
-pub(super) fn require_both(database: Option<&SqlDatabase>, require: Require<'_>) -> Result<(), Failure> {
+pub(super) fn require_execute(
+    request: &SqlExecuteRequest,
+    are_scripts: bool,
+    require: Require<'_>,
+) -> Result<(), Failure> {
+    let database = request.database.as_ref();
+    require_both(database, require)?;
+    require(Right::SendSql { database, statements: &request.statements, are_scripts })
+}
+
+fn require_both(database: Option<&SqlDatabase>, require: Require<'_>) -> Result<(), Failure> {
     require(Right::WriteDatabase(database))?;
     require(Right::ReadDatabase(database))
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_access::{Action as Access, Resource};
+use cirrus_access::{Action as Access, Resource, needs};
 use cirrus_engine::named_database;
 use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{Caller, Command, Done, reply};
@@ -214,7 +214,7 @@ impl Run<'_> {
     async fn check_may_read(&self) -> Result<(), Failure> {
         let Target { context, shard, deadline, .. } = &self.target;
         let policy = context.rights.for_read(shard, ReadConsistency::Linearizable, *deadline).await?;
-        context.rights.check_quietly(&policy, &self.caller, |check| check(Access::Read, self.resource()))
+        context.rights.check_quietly(&policy, &self.caller, |check| needs::of_command(self.command, check))
     }
 
     fn check_may_write(&self) -> Result<(), Failure> {

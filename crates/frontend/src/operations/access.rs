@@ -1,7 +1,7 @@
 //! Roles, accounts, tokens, quotas and the audit log.
 
 use cirrus_access::changes::no_account;
-use cirrus_access::{Action, AuditLevel, Policy, Resource, needs, token};
+use cirrus_access::{Action, AuditLevel, Policy, Resource, SCRIPT_PROCEDURE, needs, token};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::test_access_request::Subject;
@@ -150,9 +150,11 @@ fn decide(
     let action = Action::parse(&request.action).map_err(|problem| Failure::invalid_field("action", problem))?;
     let resource = match &request.prefix {
         _ if action.is_administration() => Resource::Request(""),
+        _ if action.is_implied() => needs::database(request.database.as_ref())?,
         _ if request.database.is_some() && action != Action::Call => needs::database(request.database.as_ref())?,
         Some(prefix) if action == Action::Read => Resource::Prefix(prefix),
         _ if request.key.is_empty() => return Err(Failure::invalid_field("key", "must be set")),
+        _ if action == Action::Call && request.procedure == SCRIPT_PROCEDURE => Resource::Script(&request.key),
         _ if action == Action::Call => {
             let call =
                 CallRequest { procedure: request.procedure.clone(), key: request.key.clone(), ..Default::default() };

@@ -58,6 +58,10 @@ async fn begin_read(
     resource: Resource<'_>,
 ) -> Result<(Meter, (Running, Permit)), Failure> {
     front.authorizer.check_with_latest(&context.caller, Action::Read, resource).await?;
+    // A database's past is only read with SQL.
+    if matches!(resource, Resource::Database(..)) {
+        front.authorizer.rights().check(&context.caller, |check| check(Action::Sql, resource))?;
+    }
     front.node.cluster().check_speaks_for_cluster()?;
     let meter = Meter::new(front.node.evaluators(), &context.caller, resource.user().unwrap_or_default());
     // A user who waits for its debt to be paid holds none of the few permits meanwhile.

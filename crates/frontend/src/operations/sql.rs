@@ -138,10 +138,11 @@ async fn remove(
     if let Some(id) = &request.request_id {
         cirrus_engine::sessions::check_request_id(id)?;
     }
-    front
-        .shards
-        .rights()
-        .check(&context.caller, |check| check(Action::Write, needs::database(request.database.as_ref())?))?;
+    front.shards.rights().check(&context.caller, |check| {
+        let resource = needs::database(request.database.as_ref())?;
+        check(Action::Write, resource)?;
+        check(Action::Ddl, resource)
+    })?;
     let removed = front
         .node
         .databases()

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use cirrus_access::{Action, needs};
+use cirrus_access::needs::{self, Check};
+use cirrus_access::{Action, Resource};
 use cirrus_cluster::{Databases, Route};
 use cirrus_evaluator::{Evaluators, export_database};
 use cirrus_machine::threads;
@@ -131,6 +132,9 @@ pub(crate) trait Streamed: Send + Sized + 'static {
     /// The name of the streamed data in messages to clients, for example "export".
     const WHAT: &'static str;
 
+    /// Names the rights that the caller needs.
+    fn needs(database: Resource<'_>, check: Check<'_>) -> Result<(), Failure>;
+
     /// Returns the request's database.
     fn database(&self) -> Option<&SqlDatabase>;
 
@@ -192,14 +196,14 @@ impl DatabaseStreams {
         let consistency = check_consistency(request.consistency())?;
         request.check(&self.shards.limits())?;
         let (rights, resource) = (self.shards.rights(), needs::database(request.database())?);
-        rights.check(caller, |check| check(Action::Read, resource))?;
+        rights.check(caller, |check| R::needs(resource, check))?;
         let user = resource.user().unwrap_or_default();
         let readable = self.databases.readable(user, consistency, deadline, !context.is_forwarded).await?;
         let (mut sender, stream) = StreamSender::new(R::WHAT, deadline, self.idle, permit);
         match readable {
             Route::Here(shard) => {
                 let policy = rights.for_read(&shard, consistency, deadline).await?;
-                rights.check_quietly(&policy, caller, |check| check(Action::Read, resource))?;
+                rights.check_quietly(&policy, caller, |check| R::needs(resource, check))?;
                 let (evaluators, limits) = (self.shards.evaluators().clone(), self.limits);
                 let meter = Meter::new(&evaluators, caller, user);
                 let running = meter.enter(deadline).await?;
@@ -238,6 +242,10 @@ impl Streamed for SqlExportRequest {
     type Message = SqlExportResponse;
 
     const WHAT: &'static str = "export";
+
+    fn needs(database: Resource<'_>, check: Check<'_>) -> Result<(), Failure> {
+        check(Action::Read, database)
+    }
 
     fn database(&self) -> Option<&SqlDatabase> {
         self.database.as_ref()
@@ -288,6 +296,10 @@ impl Streamed for SqlQueryStreamRequest {
     type Message = SqlQueryStreamResponse;
 
     const WHAT: &'static str = "query";
+
+    fn needs(database: Resource<'_>, check: Check<'_>) -> Result<(), Failure> {
+        needs::of_sql_query(database, check)
+    }
 
     fn database(&self) -> Option<&SqlDatabase> {
         self.database.as_ref()

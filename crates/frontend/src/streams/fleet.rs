@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_access::{Action, Resource};
+use cirrus_access::{Resource, needs};
 use cirrus_cluster::ClusterView;
 use cirrus_evaluator::databases::{result_sets, results, statements};
 use cirrus_machine::threads;
@@ -45,7 +45,9 @@ pub(crate) fn start(
     context: &RequestContext,
     mut request: SqlQueryAllRequest,
 ) -> Result<Messages<SqlQueryAllResponse>, Failure> {
-    shards.rights().check(&context.caller, |check| check(Action::Read, Resource::Databases(Some(&request.dbname))))?;
+    shards
+        .rights()
+        .check(&context.caller, |check| needs::of_sql_query(Resource::Databases(Some(&request.dbname)), check))?;
     cluster.check_feature_level(feature_level::TRANSACTIONS)?;
     check_consistency(request.consistency)?;
     DatabaseId::new(request.dbfile, "user", request.dbname.clone()).check(cluster.sql_limits())?;

@@ -31,7 +31,11 @@ pub(crate) async fn run(
     let first = next(&mut messages, deadline.min(context.started + time_allowed(0)), 0).await?.unwrap_or_default();
     let SqlImportRequest { database, chunk, migration } = first;
     let database = database.ok_or_else(|| Failure::invalid_field("database", "must be set in the first message"))?;
-    shards.rights().check(&context.caller, |check| check(Action::Write, needs::database(Some(&database))?))?;
+    shards.rights().check(&context.caller, |check| {
+        let resource = needs::database(Some(&database))?;
+        check(Action::Write, resource)?;
+        check(Action::Ddl, resource)
+    })?;
     database_id(&database).check(&limits)?;
     // A user who is above its quota, or in debt, must not make the node receive and convert a file. The first stored part will count.
     let meter = Meter::new(shards.evaluators(), &context.caller, &database.user);

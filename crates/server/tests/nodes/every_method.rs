@@ -308,3 +308,25 @@ async fn a_build_without_the_console_tells_anybody_how_to_get_it() {
     node.begin_http(None, "GET /", 0, "").await.read_to_string(&mut page).await.unwrap();
     assert!(page.starts_with("HTTP/1.0 200") && page.contains("scripts/build-console"), "{page}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_method_takes_sql_from_a_role_that_denies_it() {
+    let node = Node::with_accounts(ServerConfig::default()).await;
+    let rules = vec!["allow read,write,call".into(), "deny sql".into()];
+    node.change(Change::SetRole(v1::Role { name: "shop".into(), rules })).await;
+    let token = node.token("shop", "").await.token;
+
+    assert_eq!(node.refusal("Sql/QueryAll", Some(&token), "ada").await, Some("PERMISSION_DENIED"));
+    for method in methods().iter().filter(|method| !is_in(OPEN, method) && !is_in(FOR_NO_SINGLE_USER, method)) {
+        let sent = match request(method, "ada").unwrap() {
+            Request::Grpc(message) => String::from_utf8_lossy(&message).into_owned(),
+            Request::Http(target, body) => target + &body,
+        };
+        let is_denied = sent.contains("SELECT") || is_in("Sql/Import,Sql/Remove", method);
+        assert_eq!(
+            node.refusal(method, Some(&token), "ada").await,
+            is_denied.then_some("PERMISSION_DENIED"),
+            "{method}"
+        );
+    }
+}

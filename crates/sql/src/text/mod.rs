@@ -2,9 +2,11 @@
 
 pub(crate) mod ddl;
 mod kind;
+mod schema_changes;
 mod script;
 mod tokens;
 
 pub use self::kind::StatementKind;
+pub use self::schema_changes::{may_change_schema, script_may_change_schema};
 pub use self::script::{is_blank, split, statements};
 pub use self::tokens::{Token, Tokens, behind_comments, tokens};

@@ -46,15 +46,18 @@ fn question(words: Vec<OsString>) -> Result<(Vec<String>, TestAccessRequest), Co
     let words: Vec<Bytes> = words.into_iter().map(argument_bytes).collect();
     let (verb, mut request) = (String::from_utf8_lossy(&words[0]), TestAccessRequest::default());
     let actions = match &*verb {
-        "get" | "scan" | "watch" | "query" => vec!["read"],
+        "get" | "scan" | "watch" => vec!["read"],
         "put" | "delete" => vec!["write"],
-        "incr" | "exec" => vec!["write", "read"],
+        "incr" => vec!["write", "read"],
+        "query" => vec!["sql", "read"],
+        "exec" => vec!["sql", "write", "read"],
+        "ddl" => vec!["ddl", "write", "read"],
         action => vec![action],
     };
     match (&*verb, &words[1..]) {
         ("get" | "put" | "delete" | "incr" | "read" | "write", [key]) => request.key = key.clone(),
         ("scan" | "watch", prefix @ ([] | [_])) => request.prefix = Some(prefix.first().cloned().unwrap_or_default()),
-        ("query" | "exec", [name]) if name.contains(&b'/') => {
+        ("query" | "exec" | "ddl", [name]) if name.contains(&b'/') => {
             let slash = name.iter().rposition(|byte| *byte == b'/').unwrap_or_default();
             let dbname = String::from_utf8_lossy(&name[slash + 1..]).into_owned();
             request.database = Some(SqlDatabase { user: name.slice(..slash), dbname, dbfile: 0 });
@@ -65,8 +68,8 @@ fn question(words: Vec<OsString>) -> Result<(Vec<String>, TestAccessRequest), Co
         ("upload" | "schema" | "cluster" | "backup" | "access" | "audit", []) => {}
         _ => {
             return Err(CommandError::local(
-                "write get|put|delete|incr KEY, scan|watch PREFIX, query|exec USER/DBNAME, call PROCEDURE KEY, or one of upload, schema, \
-                 cluster, backup, access and audit",
+                "write get|put|delete|incr KEY, scan|watch PREFIX, query|exec|ddl USER/DBNAME, call PROCEDURE KEY, or one of upload, \
+                 schema, cluster, backup, access and audit",
             ));
         }
     }

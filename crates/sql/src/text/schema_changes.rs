@@ -1,0 +1,72 @@
+//! Tells whether SQL needs the right `ddl`, before SQLite sees it.
+//!
+//! In SQLite's grammar, the first word decides what kind of statement follows, and neither WITH nor a trigger can contain DDL. Only
+//! words that are known to be harmless pass, so text that this module does not understand counts as a change.
+
+use super::tokens::{Token, tokens};
+
+const SEMICOLON: Token<'static> = Token::Symbol(b';');
+
+/// The first words of the statements that leave the schema alone. EXPLAIN does not run its statement.
+const HARMLESS_WORDS: &[&str] = &[
+    "select",
+    "insert",
+    "update",
+    "delete",
+    "replace",
+    "with",
+    "values",
+    "explain",
+    "begin",
+    "commit",
+    "end",
+    "rollback",
+    "savepoint",
+    "release",
+];
+
+/// Tools for migrations keep their state in these. The authorizer refuses `writable_schema` and `schema_version` for everybody.
+const SCHEMA_PRAGMAS: &[&str] = &["user_version", "application_id"];
+
+/// Whether a single statement may change the schema. If the text has further statements, none of them will run.
+pub fn may_change_schema(statement: &str) -> bool {
+    let mut rest = tokens(statement).skip_while(|token| *token == SEMICOLON);
+    rest.next().is_some_and(|first| is_change(first, rest))
+}
+
+/// Whether any statement of a script may change the schema.
+pub fn script_may_change_schema(script: &str) -> bool {
+    if script.contains('\0') || tokens(script).any(may_begin_parameter) {
+        return true;
+    }
+
+    let mut rest = tokens(script);
+    let mut begins_statement = true;
+    while let Some(token) = rest.next() {
+        if begins_statement && token != SEMICOLON && is_change(token, tokens(rest.rest)) {
+            return true;
+        }
+        begins_statement = token == SEMICOLON;
+    }
+    false
+}
+
+/// SQLite reads `$a(')` as one parameter, where [`tokens`] sees the beginning of a string, which could hide the next statement. A script
+/// has no use for parameters.
+fn may_begin_parameter(token: Token<'_>) -> bool {
+    match token {
+        Token::Word(word) => word.contains('$'),
+        Token::Symbol(symbol) => b"@:#".contains(&symbol),
+        Token::Quoted(_) | Token::Unended => false,
+    }
+}
+
+fn is_change<'a>(first: Token<'a>, rest: impl Iterator<Item = Token<'a>>) -> bool {
+    if !first.is("pragma") {
+        return !first.is_any(HARMLESS_WORDS);
+    }
+
+    let is_schema_pragma = |token: &Token<'_>| SCHEMA_PRAGMAS.iter().any(|name| token.names(name));
+    let mut from_name = rest.take_while(|token| *token != SEMICOLON).skip_while(|token| !is_schema_pragma(token));
+    from_name.any(|token| matches!(token, Token::Symbol(b'=' | b'(')))
+}
