@@ -7,7 +7,8 @@ use cirrus_engine::{AnyKey, KeyScope, Transaction};
 use cirrus_proto::internal::v1::{Caller, Command};
 use cirrus_proto::v1::{RedisExecuteRequest, RedisExecuteResponse};
 use cirrus_proto::{Failure, Principal};
-use cirrus_redis::{Pace, Scope, names};
+use cirrus_redis::{Pace, Scope, ScriptOwner, names};
+use prost::Message as _;
 
 use crate::rights::Rights;
 
@@ -76,5 +77,11 @@ impl KeyScope for CallerScope<'_> {
 impl Scope for CallerScope<'_> {
     fn check_scripts(&self) -> Result<(), Failure> {
         self.require(Action::Call, &Resource::Script(self.request_key))
+    }
+
+    /// Tokens that differ only in their ids and lifetimes have the same rights. Renewing one therefore takes no further heap.
+    fn script_owner(&self) -> ScriptOwner {
+        let rights = Caller { token_ids: Vec::new(), expires_at_ms: 0, ..self.caller.clone() };
+        ScriptOwner(rights.encode_to_vec())
     }
 }

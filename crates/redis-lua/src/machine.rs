@@ -24,8 +24,6 @@ const CPU_FACTOR: u64 = 10;
 const NANOSECONDS_PER_WORK: u128 = 16;
 const COMPILED_MAX: usize = 256;
 const COMPILED_BYTES_MAX: usize = 4 << 20;
-/// A machine with a larger heap is dropped after its script.
-const HEAP_BYTES_MAX: usize = 32 << 20;
 
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Code {
@@ -124,8 +122,9 @@ impl Machine {
         Ok(Machine { exports: install(&vm).map_err(failure)?, vm, compiled: LinkedHashMap::new() })
     }
 
-    pub(crate) fn is_small(&self) -> bool {
-        self.vm.lua().used_memory() <= HEAP_BYTES_MAX
+    /// Returns the size of the heap, and of the sources beside it.
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.vm.lua().used_memory() + self.compiled.keys().map(Vec::len).sum::<usize>()
     }
 
     /// Starts the limits of one command. A transaction's scripts share their time.

@@ -4,24 +4,28 @@ use bytes::Bytes;
 use cirrus_proto::v1::RedisScript;
 use cirrus_redis::arguments::integer;
 use cirrus_redis::names::sha1_hex;
-use cirrus_redis::{Context, Error, Kind, Reply, Result, Scripts, Spec, fail};
+use cirrus_redis::{Context, Error, Kind, Reply, Result, ScriptOwner, Scripts, Spec, fail};
 
 use crate::functions;
 use crate::machine::{Code, FLAGS, Invocation, Machine, shebang};
+use crate::machine_cache::MachineCache;
 
 /// Runs one shard's scripts. It has no virtual machine until the first one arrives.
 #[derive(Default)]
-pub struct Interpreter(Option<Machine>);
+pub struct Interpreter {
+    machines: MachineCache,
+}
 
 impl Scripts for Interpreter {
     fn run(
         &mut self,
         cx: &mut Context<'_, '_>,
+        owner: ScriptOwner,
         spec: &Spec,
         words: &[Bytes],
         sources: &[RedisScript],
     ) -> Result<Reply> {
-        let mut machine = self.0.take().map_or_else(Machine::new, Ok)?;
+        let mut machine = self.machines.take(&owner).map_or_else(Machine::new, Ok)?;
         machine.begin(cx)?;
         let outcome = match spec.name {
             "script|load" => load(&mut machine, cx, &words[2]).map(|_| sha1_hex(&words[2]).into()),
@@ -32,7 +36,7 @@ impl Scripts for Interpreter {
             _ => invoke(&mut machine, cx, spec, words, sources),
         };
         let ended = machine.end(cx);
-        self.0 = Some(machine).filter(Machine::is_small);
+        self.machines.put(owner, machine);
         ended.and(outcome)
     }
 }

@@ -35,5 +35,5 @@ pub use context::Context;
 pub use cursors::Cursors;
 pub use error::{Error, Result, fail};
 pub use reply::Reply;
-pub use runner::{Pace, Runner, Scope, Scripts};
+pub use runner::{Pace, Runner, Scope, ScriptOwner, Scripts};
 pub use spec::{Keys, Kind, Spec};

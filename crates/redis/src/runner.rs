@@ -16,14 +16,24 @@ const BYTES_TARGET: usize = 512 << 10;
 /// A unit may handle this many times as much as it may write.
 const WORK_PER_WRITTEN_BYTE: usize = 64;
 
+/// Identifies callers who may know each other's data. Only their scripts may share memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct ScriptOwner(pub Vec<u8>);
+
 /// Runs the commands of the group "scripting".
 pub trait Scripts {
     /// Like [`Context::call`].
     ///
     /// # Errors
     /// See [`Error`].
-    fn run(&mut self, cx: &mut Context<'_, '_>, spec: &Spec, words: &[Bytes], sources: &[RedisScript])
-    -> Result<Reply>;
+    fn run(
+        &mut self,
+        cx: &mut Context<'_, '_>,
+        owner: ScriptOwner,
+        spec: &Spec,
+        words: &[Bytes],
+        sources: &[RedisScript],
+    ) -> Result<Reply>;
 }
 
 /// What a request's caller may do.
@@ -34,6 +44,11 @@ pub trait Scope: KeyScope {
     /// PERMISSION_DENIED.
     fn check_scripts(&self) -> std::result::Result<(), Failure> {
         Ok(())
+    }
+
+    /// Returns whose scripts these are. Where no rights are checked, all have one owner.
+    fn script_owner(&self) -> ScriptOwner {
+        ScriptOwner::default()
     }
 }
 
@@ -70,6 +85,14 @@ struct Unit<'r> {
 }
 
 impl<S: Scripts> Runner<S> {
+    /// Drops all that scripts have left in memory.
+    pub fn forget_scripts(&mut self)
+    where
+        S: Default,
+    {
+        self.scripts = S::default();
+    }
+
     /// Must be called before each of the shard's commands, of whatever kind.
     pub fn begin_command(&mut self, tx: &Transaction<'_>) {
         self.missing.begin_command(tx);
@@ -183,7 +206,8 @@ impl Unit<'_> {
             }
             (_, Some(scripts)) => {
                 self.scope.check_scripts()?;
-                let (prefix, outcome) = (cx.prefix.clone(), scripts.run(cx, spec, words, &self.request.scripts));
+                let prefix = cx.prefix.clone();
+                let outcome = scripts.run(cx, self.scope.script_owner(), spec, words, &self.request.scripts);
                 (cx.prefix, cx.resp3, cx.wait) = (prefix, self.unit.resp3, None);
                 outcome
             }
