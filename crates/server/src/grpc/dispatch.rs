@@ -22,6 +22,7 @@ use super::answer::{Answer, AnswerBody};
 use super::methods::{self, Call, CallBody, Method, Pending};
 use super::timeout;
 use super::whole_messages::{Expected, RequestBody};
+use crate::http::HttpHosts;
 use crate::listener::{HeaderCredentials, RequestInfo};
 use crate::peers::Transit;
 
@@ -40,6 +41,7 @@ pub(crate) struct Dispatcher {
     methods: HashMap<String, Method>,
     /// The services outside `cirrus.v1`.
     others: Routes,
+    hosts: HttpHosts,
 }
 
 type Request = http::Request<Incoming>;
@@ -65,6 +67,7 @@ impl Dispatcher {
         peers: Routes,
         transit: Arc<Transit>,
         health: HealthReporter,
+        hosts: HttpHosts,
     ) -> Result<Dispatcher, tonic_reflection::server::Error> {
         let others = peers
             .add_service(HealthServer::new(HealthService::from_health_reporter(health)))
@@ -77,6 +80,7 @@ impl Dispatcher {
             transit,
             methods: methods::all(),
             others: others.prepare(),
+            hosts,
         })
     }
 
@@ -92,6 +96,10 @@ impl Dispatcher {
 
     fn begin(self: &Arc<Self>, info: RequestInfo, request: Request) -> Result<Pending, Status> {
         let (shown, path) = (credentials(request.headers(), &info), request.uri().path());
+        // With TLS, a browser speaks HTTP/2 and so reaches this port, too.
+        if HttpHosts::is_from_browser(request.headers()) {
+            self.hosts.admit(request.headers(), shown.1.and_then(|connection| connection.certificate()))?;
+        }
         // This comes before authentication, whose refusal would not tell a node that has reached the wrong one to drop its connection.
         if let Some(to) = self.transit.next_node(request.headers())? {
             self.peer(&shown, Peer::Member, path)?;

@@ -4,7 +4,6 @@ use std::sync::{Arc, OnceLock};
 
 use axum::extract::Request;
 use axum::extract::connect_info::ConnectInfo;
-use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, Uri};
 use bytes::Bytes;
 use cirrus_frontend::trace::TraceParent;
@@ -50,21 +49,11 @@ impl Gateway {
         bytes_max: impl FnOnce(&Frontend) -> usize,
     ) -> Result<Received, Failure> {
         let (parts, body) = request.into_parts();
-        self.hosts.check(&parts.headers).map_err(|problem| Failure::new(Reason::OriginNotAllowed, problem))?;
-        let frontend =
-            self.frontend.get().ok_or_else(|| Failure::new(Reason::NotReady, "the node is starting"))?.clone();
         let ConnectInfo(HttpConnection(connection)) =
             parts.extensions.get().ok_or_else(|| Failure::internal("the request has no connection"))?;
-        // A browser sends its certificate unasked, and some requests need no preflight that could forbid that.
-        if connection.certificate().is_some()
-            && self.hosts.is_listed(&parts.headers)
-            && !parts.headers.contains_key(AUTHORIZATION)
-        {
-            return Err(Failure::new(
-                Reason::OriginNotAllowed,
-                "a page from another server needs a token, and cannot use a certificate",
-            ));
-        }
+        self.hosts.admit(&parts.headers, connection.certificate())?;
+        let frontend =
+            self.frontend.get().ok_or_else(|| Failure::new(Reason::NotReady, "the node is starting"))?.clone();
         let client =
             frontend.authenticate(&HeaderCredentials(&parts.headers, Some(connection)), parts.uri.path()).await?;
         *connection.permit.lock() = Some(self.requests.admit(client.share())?);

@@ -3,14 +3,18 @@
 //! A browser lets any page send requests to any address that the user's computer can reach, including this node's. If the page comes from
 //! another server, the header `Origin` names that server. But the page's author may also point the page's host name to this node's address
 //! (DNS rebinding). In that case, the browser believes that the page comes from the node, and only the header `Host` shows that the name is
-//! not one of the node's.
+//! not one of the node's. The GET of an image, a frame or a link has no `Origin`, and only `Sec-Fetch-Site` shows where it comes from.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use axum::http::HeaderMap;
-use axum::http::header::{HOST, ORIGIN};
+use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
+use axum::http::{HeaderMap, HeaderName};
+use cirrus_proto::{Failure, Reason};
+use cirrus_tls::Certificate;
 
 use crate::config::ServerConfig;
+
+static FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// Who may address this node over HTTP, and by which names.
 #[derive(Clone, Debug)]
@@ -36,8 +40,25 @@ impl HttpHosts {
         HttpHosts { names, origins: config.http_origins.clone() }
     }
 
-    /// Refuses a request that a page from another site may have sent. The error is the reason.
-    pub(crate) fn check(&self, headers: &HeaderMap) -> Result<(), String> {
+    /// Whether a request has a header that browsers add.
+    pub(crate) fn is_from_browser(headers: &HeaderMap) -> bool {
+        headers.contains_key(ORIGIN) || headers.contains_key(&FETCH_SITE)
+    }
+
+    /// Refuses a request that a page from another site may have sent. `certificate` is that of its connection.
+    pub(crate) fn admit(&self, headers: &HeaderMap, certificate: Option<&Certificate>) -> Result<(), Failure> {
+        self.check(headers).map_err(|problem| Failure::new(Reason::OriginNotAllowed, problem))?;
+
+        // A browser sends its certificate unasked, and some requests need no preflight that could forbid that.
+        if certificate.is_some() && self.is_listed(headers) && !headers.contains_key(AUTHORIZATION) {
+            let problem = "a page from another server needs a token, and cannot use a certificate";
+            return Err(Failure::new(Reason::OriginNotAllowed, problem));
+        }
+        Ok(())
+    }
+
+    /// The error is the reason.
+    fn check(&self, headers: &HeaderMap) -> Result<(), String> {
         let text = |value: &axum::http::HeaderValue| String::from_utf8_lossy(value.as_bytes()).trim().to_owned();
         let host = headers.get(HOST).map(text);
         for host in headers.get_all(HOST).iter().map(text) {
@@ -54,12 +75,23 @@ impl HttpHosts {
             .find(|origin| !is_of(origin, host.as_deref()) && !self.origins.contains(origin))
         {
             Some(origin) => Err(format!("pages of {origin:?} may not use this node, unless http_origins lists them")),
-            None => Ok(()),
+            None => self.check_fetch_site(headers),
+        }
+    }
+
+    fn check_fetch_site(&self, headers: &HeaderMap) -> Result<(), String> {
+        // "none" is an address that the user has typed. "same-site" may be any other port or subdomain.
+        let foreign = headers.get_all(&FETCH_SITE).iter().find(|site| *site != "same-origin" && *site != "none");
+        match foreign {
+            Some(site) if !self.is_listed(headers) => {
+                Err(format!("Sec-Fetch-Site is {site:?}, and the request has no Origin that http_origins lists"))
+            }
+            _ => Ok(()),
         }
     }
 
     /// Whether a request comes from a page that may call only because its origin is listed.
-    pub(crate) fn is_listed(&self, headers: &HeaderMap) -> bool {
+    fn is_listed(&self, headers: &HeaderMap) -> bool {
         headers.get_all(ORIGIN).iter().any(|origin| self.origins.iter().any(|listed| origin == listed))
     }
 
@@ -128,6 +160,17 @@ mod tests {
             assert!(refused.contains("http_hosts") && refused.contains(host), "{refused}");
         }
         assert!(check(&[("host", "127.0.0.1"), ("host", "evil.example")]).is_err());
+    }
+
+    #[test]
+    fn what_a_browser_marks_as_from_another_site_needs_a_listed_origin() {
+        for site in ["cross-site", "same-site"] {
+            assert!(check(&[("sec-fetch-site", site)]).is_err(), "{site}");
+            assert_eq!(check(&[("sec-fetch-site", site), ("origin", "https://app.example")]), Ok(()));
+        }
+        for site in ["same-origin", "none"] {
+            assert_eq!(check(&[("sec-fetch-site", site)]), Ok(()));
+        }
     }
 
     #[test]

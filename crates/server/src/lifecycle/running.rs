@@ -17,6 +17,7 @@ use super::stop::Stop;
 use crate::config::{JwtSection, ServerConfig};
 use crate::error::ServeError;
 use crate::grpc::{self, Dispatcher};
+use crate::http::HttpHosts;
 use crate::listener::RequestInfo;
 use crate::peers::{self, GrpcForwarder, Transit};
 
@@ -48,8 +49,13 @@ impl Running {
         let peer_service = peers::service(node, settings.deadlines);
         let frontend =
             Arc::new(Frontend::new(node, audit.clone(), Arc::new(forwarder), settings, stop.streams.subscribe()));
-        let dispatcher =
-            Dispatcher::new(&frontend, peer_service, Transit::new(node.replication(), node.cluster()), health)?;
+        let dispatcher = Dispatcher::new(
+            &frontend,
+            peer_service,
+            Transit::new(node.replication(), node.cluster()),
+            health,
+            HttpHosts::of(config),
+        )?;
         let streams_per_connection = config.limits.streams_per_connection;
         Ok(Running { frontend, audit, node: node.clone(), dispatcher, streams_per_connection, stop })
     }
