@@ -80,13 +80,14 @@ impl ShardEvaluator {
         };
         Ok(evaluated(match kind {
             Kind::Call(request) => {
-                let (response, version) = self.calls.call(request, transaction, thread, &mut self.sql)?;
+                let (response, version) =
+                    self.calls.call(command.principal(), request, transaction, thread, &mut self.sql)?;
                 let procedure = response.failure.is_none().then(|| (request.procedure.clone(), version));
                 return Ok(Evaluated { procedure, ..evaluated(reply::Kind::Call(response)) });
             }
             Kind::ReadCall(read) => {
                 let request = read.request.as_ref().ok_or_else(|| Failure::invalid_field("request", "must be set"))?;
-                match self.calls.read(request, read.reports_reads, transaction, &mut self.sql)? {
+                match self.calls.read(command.principal(), request, read.reports_reads, transaction, &mut self.sql)? {
                     (response, None) => reply::Kind::Call(response),
                     (response, reads) => {
                         reply::Kind::CallWithReads(pb::CallWithReads { response: Some(response), reads })
@@ -255,9 +256,13 @@ impl ShardEvaluator {
 
     fn run_unguarded(&mut self, command: &Command, transaction: &mut Transaction<'_>, thread: ThreadKind) -> Outcome {
         match &command.kind {
-            Some(Kind::Call(request)) if request.dry_run => {
-                Ok(evaluated(reply::Kind::Call(self.calls.dry_run(request, transaction, thread, &mut self.sql)?)))
-            }
+            Some(Kind::Call(request)) if request.dry_run => Ok(evaluated(reply::Kind::Call(self.calls.dry_run(
+                command.principal(),
+                request,
+                transaction,
+                thread,
+                &mut self.sql,
+            )?))),
             _ => self.admit_and_run(command, transaction, thread),
         }
     }

@@ -162,7 +162,7 @@ impl Evaluators {
         if shard.id() == CATALOG_SHARD {
             return Ok(());
         }
-        let refused = self.context.governor.admit_arriving(&self.context.catalog, shard, request);
+        let refused = self.context.governor.admit_arriving(&self.context.catalog, shard, command.principal(), request);
         let Err(refusal) = refused else { return Ok(()) };
         // If this may be a repeated request, let the evaluator decide, because such a request must get its first answer again.
         let view = shard.view();

@@ -18,7 +18,7 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
     CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, ProcedureDeclaration, Schedule, Trigger,
 };
-use cirrus_proto::{Advice, Failure, Reason};
+use cirrus_proto::{Advice, Failure, Principal, Reason};
 use cirrus_replication::{Deferral, Stopped, ThreadKind};
 use cirrus_sql::changed_databases;
 use tokio::time::Instant;
@@ -102,18 +102,20 @@ impl CallRunner {
     /// Runs a call. Returns the answer, and the library version that ran.
     pub(crate) fn call(
         &mut self,
+        principal: Principal<'_>,
         request: &CallRequest,
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
         sql: &mut SqlCommands,
     ) -> Result<(CallResponse, u64), Stopped> {
-        let chosen = self.chosen(request, transaction, thread)?;
+        let chosen = self.chosen(principal, request, transaction, thread)?;
         self.answer(request, &chosen, transaction, thread, sql)
     }
 
     /// Like [`call`](Self::call), but the procedure must be declared read-only. Also returns what it has read, with `reports_reads`.
     pub(crate) fn read(
         &mut self,
+        principal: Principal<'_>,
         request: &CallRequest,
         reports_reads: bool,
         transaction: &mut Transaction<'_>,
@@ -121,7 +123,7 @@ impl CallRunner {
     ) -> Result<(CallResponse, Option<ReadSet>), Stopped> {
         let chosen = Chosen {
             reads: reports_reads.then(RefCell::default),
-            ..self.chosen(request, transaction, ThreadKind::Own)?
+            ..self.chosen(principal, request, transaction, ThreadKind::Own)?
         };
         if !chosen.declaration().is_some_and(|declaration| declaration.read_only) {
             let problem = format!("{} is not declared read-only, and runs on the shard's leader", request.procedure);
@@ -173,7 +175,7 @@ impl CallRunner {
         sql: &mut SqlCommands,
     ) -> Result<(u64, Result<CallResponse, Failure>), Stopped> {
         let plain = call_at(schedule, tick, None);
-        let chosen = self.chosen(&plain, transaction, ThreadKind::Own)?;
+        let chosen = self.chosen(Principal::Cluster, &plain, transaction, ThreadKind::Own)?;
         let request = call_at(schedule, tick, chosen.declaration());
         let outcome = match self.answer(&request, &chosen, transaction, ThreadKind::Own, sql) {
             Ok((response, _)) => Ok(response),
@@ -191,8 +193,10 @@ impl CallRunner {
         sql: &mut SqlCommands,
     ) -> Result<u64, Stopped> {
         let plain = timer.call()?;
-        let chosen =
-            Chosen { user: &timer.id.user, ..self.chosen_for(timer.trigger(), &plain, transaction, ThreadKind::Own)? };
+        let chosen = Chosen {
+            user: &timer.id.user,
+            ..self.chosen_for(timer.trigger(), Principal::Cluster, &plain, transaction, ThreadKind::Own)?
+        };
         let mut request = plain.clone();
         fit_arguments(&mut request, chosen.declaration());
         Ok(self.answer(&request, &chosen, transaction, ThreadKind::Own, sql)?.1)
@@ -201,12 +205,13 @@ impl CallRunner {
     /// Evaluates a call and reports what it would write.
     pub(crate) fn dry_run(
         &mut self,
+        principal: Principal<'_>,
         request: &CallRequest,
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
         sql: &mut SqlCommands,
     ) -> Result<CallResponse, Stopped> {
-        let chosen = self.chosen(request, transaction, thread)?;
+        let chosen = self.chosen(principal, request, transaction, thread)?;
         let before = transaction.savepoint();
         let trace = Trace::begin();
         let outcome = match self.invoke(request, &chosen, Some(&trace), transaction, thread, sql) {
@@ -252,16 +257,18 @@ impl CallRunner {
 
     fn chosen<'r>(
         &mut self,
+        principal: Principal<'r>,
         request: &'r CallRequest,
         transaction: &Transaction<'_>,
         thread: ThreadKind,
     ) -> Result<Chosen<'r>, Stopped> {
-        self.chosen_for(Trigger::Unspecified, request, transaction, thread)
+        self.chosen_for(Trigger::Unspecified, principal, request, transaction, thread)
     }
 
     fn chosen_for<'r>(
         &mut self,
         trigger: Trigger,
+        principal: Principal<'r>,
         request: &'r CallRequest,
         transaction: &Transaction<'_>,
         thread: ThreadKind,
@@ -276,7 +283,7 @@ impl CallRunner {
             }
             Err(failure) => Err(failure.into()),
             Ok(found) => {
-                let chosen = Chosen { procedure, found, user: routing_key(&request.key), reads: None };
+                let chosen = Chosen { procedure, found, principal, user: routing_key(&request.key), reads: None };
                 check_trigger(&request.procedure, chosen.declaration(), trigger)?;
                 Ok(chosen)
             }
@@ -337,7 +344,7 @@ impl CallRunner {
             patience: (thread == ThreadKind::Shared).then_some(SHARED_TIME),
         };
         let began = Instant::now();
-        let permit = self.governor.begin(chosen.found.called(function, chosen.user), began)?;
+        let permit = self.governor.begin(chosen.found.called(function, chosen.principal, chosen.user), began)?;
         let mut databases = CallDatabases::new(sql);
         let outcome = self.runtime.call(invocation, transaction, scope, Some(&mut databases));
         let (took, cpu) = (began.elapsed(), self.runtime.cpu_of_last_call());
@@ -367,6 +374,7 @@ impl CallRunner {
 struct Chosen<'r> {
     procedure: ProcedureName<'r>,
     found: Found,
+    principal: Principal<'r>,
     /// Who is to blame if it is killed. For a message that is the sender, who chooses the receivers.
     user: &'r [u8],
     /// Set if a live query wants to know what the call reads.

@@ -1,5 +1,6 @@
 //! The limits on a library's calls, from the catalog.
 
+use cirrus_proto::Principal;
 use cirrus_proto::v1::{LibraryActivation, LibraryLimits};
 
 /// The function that a call runs, and the limits of its library.
@@ -8,6 +9,7 @@ pub(crate) struct Called<'a> {
     pub(crate) library: &'a str,
     pub(crate) version: u64,
     pub(crate) function: &'a str,
+    pub(crate) principal: Principal<'a>,
     /// The user of the call's key.
     pub(crate) user: &'a [u8],
     pub(crate) terms: Terms,

@@ -10,7 +10,7 @@ use cirrus_proto::internal::v1::Command;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{Schedule, SlotRange};
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Principal, Reason, feature_level};
 use cirrus_replication::{Replication, StateView};
 use cirrus_sql::Schema;
 use cirrus_storage::ShardState;
@@ -49,10 +49,11 @@ pub(crate) struct Found {
 impl Found {
     /// Describes the called function for the governor. Functions that the library does not export share one name, since clients could make
     /// up any number of names.
-    pub(crate) fn called<'a>(&'a self, function: &'a str, key: &'a [u8]) -> Called<'a> {
+    pub(crate) fn called<'a>(&'a self, function: &'a str, principal: Principal<'a>, key: &'a [u8]) -> Called<'a> {
         let source = &self.runnable.source;
         let function = if self.runnable.exports(function) { function } else { "other" };
         Called {
+            principal,
             library: &source.name,
             version: source.version,
             function,

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use cirrus_engine::ShardHead;
-use cirrus_proto::Failure;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::CallRequest;
+use cirrus_proto::{Failure, Principal};
 use cirrus_replication::Shard;
 use tokio::time::Instant;
 
@@ -21,6 +21,7 @@ impl Governor {
         &self,
         catalog: &CatalogHandle,
         shard: &Shard,
+        principal: Principal<'_>,
         request: &CallRequest,
     ) -> Result<(), Failure> {
         let now = Instant::now();
@@ -32,7 +33,7 @@ impl Governor {
         // that index.
         let Ok(head) = ShardHead::load(&shard.view()) else { return Ok(()) };
         match catalog.runnable(&procedure, &request.key, head.catalog_index, Duration::ZERO) {
-            Ok(found) => self.admit(&found.called(procedure.function, &request.key), now),
+            Ok(found) => self.admit(&found.called(procedure.function, principal, &request.key), now),
             Err(_) => Ok(()),
         }
     }

@@ -68,7 +68,7 @@ impl Library {
     /// Whether an arriving call may go on to its shard. The limit on concurrent calls is checked only when the call begins.
     pub(super) fn admit(&mut self, called: &Called<'_>, now: Instant) -> Result<(), Refusal> {
         self.check_cpu(now)?;
-        self.procedure(called).map_or(Ok(()), |one| one.breaker.admit(called.user, now)).map_err(Refusal::Suspended)
+        self.procedure(called).map_or(Ok(()), |one| one.breaker.admit(called, now)).map_err(Refusal::Suspended)
     }
 
     /// Whether a call may begin. If so, call [`Library::end`] afterwards.
@@ -78,7 +78,7 @@ impl Library {
             return Err(Refusal::Busy { limit });
         }
         self.check_cpu(now)?;
-        let pass = self.procedure(called).map_or(Ok(Passes::ORDINARY), |one| one.breaker.begin(called.user, now));
+        let pass = self.procedure(called).map_or(Ok(Passes::ORDINARY), |one| one.breaker.begin(called, now));
         let pass = pass.map_err(Refusal::Suspended)?;
         self.running += 1;
         Ok(pass)
@@ -122,7 +122,7 @@ impl Library {
             }
             None => return Change::None,
         };
-        let change = self.procedures[place].breaker.end(called.user, pass, ended, now);
+        let change = self.procedures[place].breaker.end(called, pass, ended, now);
         if self.procedures[place].breaker.is_idle(now) {
             self.procedures.swap_remove(place);
         }

@@ -1,92 +1,181 @@
-//! Suspends a procedure for the user whose calls are killed, and for everybody once the calls of many users are.
+//! Decides for whom a procedure is suspended.
 //!
-//! A user's own data can make any procedure slow. Therefore only a user's first kill counts against the procedure as a whole.
+//! A user's data, or a caller's arguments, can make any procedure slow. So a call passes three breakers, and of the kills that one of them
+//! sees, only the first counts for the next:
+//!
+//! | breaker | opens after kills |
+//! | --- | --- |
+//! | one caller's calls for one user | of several such calls |
+//! | all calls of one caller | for several users |
+//! | everybody's calls | of several callers |
+//!
+//! A caller is an account or the subject of a JWT, with all tokens that it derives. Timers, messages and schedules have no caller, and one
+//! client may have set them for many users. Their kills therefore count only for the first breaker.
 
+use std::collections::VecDeque;
 use std::hash::BuildHasher as _;
 use std::sync::LazyLock;
 
+use cirrus_proto::Principal;
 use hashbrown::DefaultHashBuilder;
 use tokio::time::Instant;
 
 use super::breaker::{Breaker, Change, Ended, Pass, Suspension, SuspensionSettings};
+use crate::catalog::Called;
 
-/// Maximum number of users who are tracked for one procedure. All kills of further users count against the procedure as a whole.
-pub(super) const USERS_MAX: usize = 64;
+/// Maximum number of users, and of callers, who are tracked for one procedure. A further one replaces the oldest.
+const SUSPECTS_MAX: usize = 64;
+/// Whatever the settings say, it takes this many callers to suspend a procedure for everybody.
+const CALLERS_MIN: u32 = 2;
 
-/// What a call is to the breaker for everybody, and to that of its user.
+/// What a call is to each of its breakers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Passes {
-    everybody: Pass,
     user: Pass,
+    caller: Pass,
+    everybody: Pass,
 }
 
 impl Passes {
-    pub(super) const ORDINARY: Passes = Passes { everybody: Pass::Ordinary, user: Pass::Ordinary };
+    pub(super) const ORDINARY: Passes =
+        Passes { user: Pass::Ordinary, caller: Pass::Ordinary, everybody: Pass::Ordinary };
+}
+
+/// Names a call's breakers by hashes, since names may be long.
+struct SuspectIds {
+    user: u64,
+    caller: u64,
+}
+
+impl SuspectIds {
+    fn of(called: &Called<'_>) -> SuspectIds {
+        static HASHER: LazyLock<DefaultHashBuilder> = LazyLock::new(DefaultHashBuilder::default);
+        let caller = match called.principal {
+            Principal::Client(caller) => Some(caller.share_id()),
+            Principal::Cluster => None,
+        };
+        SuspectIds { user: HASHER.hash_one((caller, called.user)), caller: HASHER.hash_one(caller) }
+    }
+}
+
+/// A user or a caller with recently killed calls.
+struct Suspect {
+    id: u64,
+    breaker: Breaker,
+    /// Its first kill counts for the next breaker until then. If it were forgotten earlier, it could be counted twice.
+    counts_until: Instant,
+}
+
+/// What follows from the end of a call for one breaker.
+struct Recorded {
+    change: Change,
+    for_next_breaker: Ended,
+}
+
+/// The oldest comes first.
+#[derive(Default)]
+struct Suspects(VecDeque<Suspect>);
+
+impl Suspects {
+    fn breaker(&mut self, id: u64) -> Option<&mut Breaker> {
+        self.0.iter_mut().find(|suspect| suspect.id == id).map(|suspect| &mut suspect.breaker)
+    }
+
+    fn admit(&mut self, id: u64, now: Instant) -> Result<(), Suspension> {
+        self.breaker(id).map_or(Ok(()), |breaker| breaker.admit(now))
+    }
+
+    fn begin(&mut self, id: u64, now: Instant) -> Result<Pass, Suspension> {
+        self.breaker(id).map_or(Ok(Pass::Ordinary), |breaker| breaker.begin(now))
+    }
+
+    fn end(&mut self, id: u64, pass: Pass, ended: Ended, settings: SuspensionSettings, now: Instant) -> Recorded {
+        self.0.retain(|suspect| now < suspect.counts_until || !suspect.breaker.is_idle(now));
+
+        let is_killed = ended == Ended::Killed;
+        let is_repeated = is_killed && self.breaker(id).is_some();
+        if is_killed && !is_repeated {
+            if self.0.len() == SUSPECTS_MAX {
+                self.0.pop_front();
+            }
+            self.0.push_back(Suspect { id, breaker: Breaker::new(settings), counts_until: now + settings.window });
+        }
+
+        let change = match self.breaker(id) {
+            Some(breaker) => breaker.end(pass, ended, now),
+            None => Change::None,
+        };
+        Recorded { change, for_next_breaker: if is_repeated { Ended::Unknown } else { ended } }
+    }
 }
 
 /// The breakers of one procedure.
 pub(super) struct Breakers {
     settings: SuspensionSettings,
+    users: Suspects,
+    callers: Suspects,
     everybody: Breaker,
-    /// The users with recently killed calls, by a hash of their names, which may be long.
-    users: Vec<(u64, Breaker)>,
-}
-
-fn id_of(user: &[u8]) -> u64 {
-    static HASHER: LazyLock<DefaultHashBuilder> = LazyLock::new(DefaultHashBuilder::default);
-    HASHER.hash_one(user)
 }
 
 impl Breakers {
     pub(super) fn new(settings: SuspensionSettings) -> Self {
-        Breakers { settings, everybody: Breaker::new(settings), users: Vec::new() }
-    }
-
-    fn of_user(&mut self, user: &[u8]) -> Option<&mut Breaker> {
-        let id = id_of(user);
-        self.users.iter_mut().find(|(known, _)| *known == id).map(|(_, breaker)| breaker)
+        let everybody = Breaker::new(SuspensionSettings { kills: settings.kills.max(CALLERS_MIN), ..settings });
+        Breakers { settings, users: Suspects::default(), callers: Suspects::default(), everybody }
     }
 
     /// Whether an arriving call may go on to its shard.
-    pub(super) fn admit(&mut self, user: &[u8], now: Instant) -> Result<(), Suspension> {
-        self.of_user(user).map_or(Ok(()), |breaker| breaker.admit(now))?;
+    pub(super) fn admit(&mut self, called: &Called<'_>, now: Instant) -> Result<(), Suspension> {
+        let ids = SuspectIds::of(called);
+        self.users.admit(ids.user, now)?;
+        self.callers.admit(ids.caller, now)?;
         self.everybody.admit(now)
     }
 
     /// Whether a call may begin. If so, call [`Breakers::end`] afterwards.
-    pub(super) fn begin(&mut self, user: &[u8], now: Instant) -> Result<Passes, Suspension> {
-        let own = self.of_user(user).map_or(Ok(Pass::Ordinary), |breaker| breaker.begin(now))?;
-        let everybody = self.everybody.begin(now).inspect_err(|_| {
-            if let Some(breaker) = self.of_user(user) {
-                breaker.end(own, Ended::Unknown, now);
-            }
-        })?;
-        Ok(Passes { everybody, user: own })
+    pub(super) fn begin(&mut self, called: &Called<'_>, now: Instant) -> Result<Passes, Suspension> {
+        let mut passes = Passes::ORDINARY;
+        if let Err(suspension) = self.collect_passes(&SuspectIds::of(called), &mut passes, now) {
+            // An earlier breaker may have made the call its probe, and must not wait for it.
+            self.end(called, passes, Ended::Unknown, now);
+            return Err(suspension);
+        }
+        Ok(passes)
     }
 
-    /// Records the end of a call that had begun.
-    pub(super) fn end(&mut self, user: &[u8], passes: Passes, ended: Ended, now: Instant) -> Change {
-        self.users.retain(|(_, breaker)| !breaker.is_idle(now));
-        let is_killed = ended == Ended::Killed;
-        let is_repeated = is_killed && self.of_user(user).is_some();
-        if is_killed && !is_repeated && self.users.len() < USERS_MAX {
-            self.users.push((id_of(user), Breaker::new(self.settings)));
-        }
-        let own = self.of_user(user).map_or(Change::None, |breaker| breaker.end(passes.user, ended, now));
-        match self.everybody.end(passes.everybody, if is_repeated { Ended::Unknown } else { ended }, now) {
-            Change::None => own,
-            change => change,
-        }
+    fn collect_passes(&mut self, ids: &SuspectIds, passes: &mut Passes, now: Instant) -> Result<(), Suspension> {
+        passes.user = self.users.begin(ids.user, now)?;
+        passes.caller = self.callers.begin(ids.caller, now)?;
+        passes.everybody = self.everybody.begin(now)?;
+        Ok(())
     }
 
-    /// Returns the suspension for everybody, or else the longest one for a user.
+    /// Records the end of a call that had begun. Returns the change that concerns the most calls.
+    pub(super) fn end(&mut self, called: &Called<'_>, passes: Passes, ended: Ended, now: Instant) -> Change {
+        let ids = SuspectIds::of(called);
+        let user = self.users.end(ids.user, passes.user, ended, self.settings, now);
+
+        let for_caller = match called.principal {
+            Principal::Cluster if ended == Ended::Killed => Ended::Unknown,
+            _ => user.for_next_breaker,
+        };
+        let caller = self.callers.end(ids.caller, passes.caller, for_caller, self.settings, now);
+        let everybody = self.everybody.end(passes.everybody, caller.for_next_breaker, now);
+
+        [everybody, caller.change].into_iter().find(|change| *change != Change::None).unwrap_or(user.change)
+    }
+
+    /// Returns the suspension for everybody, or else the longest one.
     pub(super) fn suspension(&self, now: Instant) -> Option<Suspension> {
-        let of_users = self.users.iter().filter_map(|(_, breaker)| breaker.suspension(now));
-        self.everybody.suspension(now).or_else(|| of_users.max_by_key(|suspension| suspension.remaining))
+        let narrower = self.of_suspects().filter_map(|breaker| breaker.suspension(now));
+        self.everybody.suspension(now).or_else(|| narrower.max_by_key(|suspension| suspension.remaining))
     }
 
     /// Whether the breakers can be dropped.
     pub(super) fn is_idle(&self, now: Instant) -> bool {
-        self.everybody.is_idle(now) && self.users.iter().all(|(_, breaker)| breaker.is_idle(now))
+        self.everybody.is_idle(now) && self.of_suspects().all(|breaker| breaker.is_idle(now))
+    }
+
+    fn of_suspects(&self) -> impl Iterator<Item = &Breaker> {
+        self.users.0.iter().chain(&self.callers.0).map(|suspect| &suspect.breaker)
     }
 }

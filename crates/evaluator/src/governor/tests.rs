@@ -1,5 +1,7 @@
 #![allow(clippy::unwrap_used)]
 use cirrus_procedures::CallResult;
+use cirrus_proto::Principal;
+use cirrus_proto::internal::v1::Caller;
 use cirrus_replication::wall_clock;
 
 use super::*;
@@ -16,7 +18,8 @@ fn governor() -> Governor {
 }
 
 fn called<'a>(library: &'a str, version: u64, function: &'a str) -> Called<'a> {
-    Called { library, version, function, user: b"ada", terms: UNLIMITED }
+    static ANONYMOUS: std::sync::LazyLock<Caller> = std::sync::LazyLock::new(Caller::default);
+    Called { library, version, function, principal: Principal::Client(&ANONYMOUS), user: b"ada", terms: UNLIMITED }
 }
 
 fn outcome() -> CallOutcome {
@@ -74,6 +77,48 @@ fn one_user_suspends_a_procedure_for_itself_and_many_for_everybody() {
     assert_eq!(call("bob", None, later), Ok(()));
     assert_eq!(call("eve", killed, later), Ok(()));
     assert_eq!(call("bob", None, later).unwrap_err().reason, Reason::ProcedureSuspended);
+}
+
+fn called_by<'a>(caller: &'a Caller, user: &'a str) -> Called<'a> {
+    Called { principal: Principal::Client(caller), user: user.as_bytes(), ..called("lib", 1, "f") }
+}
+
+#[test]
+fn it_takes_several_callers_to_suspend_a_procedure_for_another() {
+    let governor = governor();
+    let now = Instant::now();
+    let killed = Some(Reason::CallTimeout);
+    let ann = Caller::account("ann");
+    let eve = Caller::account("eve");
+
+    for user in ["a", "b"] {
+        let derived = Caller { only_user: user.into(), ..eve.clone() };
+        run(&governor, called_by(&derived, user), killed, now).unwrap();
+    }
+    assert!(run(&governor, called_by(&eve, "c"), None, now).is_err());
+
+    // A probe that succeeds does not make her a new caller.
+    let later = now + Duration::from_secs(10);
+    run(&governor, called_by(&eve, "c"), None, later).unwrap();
+    run(&governor, called_by(&eve, "c"), killed, later).unwrap();
+    run(&governor, called_by(&eve, "c"), killed, later).unwrap();
+    assert_eq!(run(&governor, called_by(&ann, "c"), None, later), Ok(()));
+
+    run(&governor, called_by(&Caller::account("bob"), "d"), killed, later).unwrap();
+    assert!(run(&governor, called_by(&ann, "e"), None, later).is_err());
+}
+
+#[test]
+fn killed_timers_suspend_a_procedure_only_for_their_own_user() {
+    let governor = governor();
+    let now = Instant::now();
+    for number in 0..100_u8 {
+        let timer = Called { principal: Principal::Cluster, user: &[number], ..called("lib", 1, "f") };
+        for _ in 0..2 {
+            run(&governor, timer, Some(Reason::CallTimeout), now).unwrap();
+        }
+        assert!(run(&governor, timer, None, now).is_err());
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ use cirrus_proto::internal::v1::{CallWithReads, Query, query_result};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, ReadConsistency};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_replication::{Shard, SnapshotView, Stopped, is_final};
 use tokio::time::Instant;
 
@@ -55,7 +55,7 @@ impl ReadCalls {
         time: ReadTime,
         deadline: Instant,
     ) -> Result<Timed<Result<ReadOutcome, Failure>>, Failure> {
-        self.context.governor.admit_arriving(&self.context.catalog, shard, &request)?;
+        self.context.governor.admit_arriving(&self.context.catalog, shard, query.principal(), &request)?;
         let (shard_id, limits) = (shard.id(), self.context.limits);
         let (clock, shares) = (shard.clock().clone(), self.context.shares.clone());
         let (key, catalog) = (request.key.clone(), self.context.catalog.clone());
@@ -75,7 +75,10 @@ impl ReadCalls {
             let mut transaction = Transaction::isolated(&isolation, head, &limits);
             let claim = Claim::of_caller(caller.as_ref(), routing_key(&request.key));
             shares.check_debt(claim)?;
-            let answer = match shares.measure(claim, || runner.read(&request, reports_reads, &mut transaction, sql)) {
+            let principal = caller.as_ref().map_or(Principal::Cluster, Principal::Client);
+            let answer = match shares
+                .measure(claim, || runner.read(principal, &request, reports_reads, &mut transaction, sql))
+            {
                 Ok((response, None)) => Ok(query_result::Kind::Call(response)),
                 Ok((response, reads)) => {
                     Ok(query_result::Kind::CallWithReads(CallWithReads { response: Some(response), reads }))
