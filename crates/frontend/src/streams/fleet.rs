@@ -18,6 +18,7 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::column_sample::{ColumnSample, are_alike};
 use super::{Messages, Stopping, messages_of};
 use crate::admission::Permit;
 use crate::context::RequestContext;
@@ -77,6 +78,7 @@ impl FleetQuery {
     async fn run(&self) -> Result<(), Failure> {
         let (mut left, mut pages) = (vec![(SlotRange::ALL, None)], FuturesUnordered::new());
         let (mut columns, mut table, mut databases, mut done_slots) = (Vec::new(), None, 0, 0);
+        let mut sample = ColumnSample::default();
         let at_once = PAGES_PER_NODE * self.cluster.members().len().max(1);
         loop {
             while pages.len() < at_once
@@ -101,20 +103,31 @@ impl FleetQuery {
                 None => done_slots += slots.last + 1 - slots.first,
             }
             databases += results.len() as u64;
-            let mut message = SqlQueryAllResponse {
-                databases,
-                done_percent: done_slots * 100 / (SlotRange::ALL.last + 1),
-                ..Default::default()
-            };
+            let done_percent = done_slots * 100 / (SlotRange::ALL.last + 1);
+            let progress = SqlQueryAllResponse { databases, done_percent, ..Default::default() };
+
+            let will_fail = !self.request.skip_failures && results.iter().any(|result| result.failure.is_some());
+            let is_last = will_fail || left.is_empty() && pages.is_empty();
+            sample.push(results);
+            if columns.is_empty() && !sample.is_full() && !is_last {
+                self.send(progress).await?;
+                continue;
+            }
+
+            let mut unsent_columns = Vec::new();
             if columns.is_empty() {
-                columns = usual_columns(&results);
-                message.columns.clone_from(&columns);
+                columns = sample.usual_columns();
+                unsent_columns.clone_from(&columns);
             }
-            results.into_iter().try_for_each(|result| self.add(result, &columns, &mut message))?;
-            if let Some(summary) = self.summary.as_ref().filter(|_| !columns.is_empty()) {
-                table = Some(self.collect(table, summary.clone(), &mut message).await?);
+            for results in sample.take_pages() {
+                let mut message = progress.clone();
+                message.columns.append(&mut unsent_columns);
+                results.into_iter().try_for_each(|result| self.add(result, &columns, &mut message))?;
+                if let Some(summary) = self.summary.as_ref().filter(|_| !columns.is_empty()) {
+                    table = Some(self.collect(table, summary.clone(), &mut message).await?);
+                }
+                self.send(message).await?;
             }
-            self.send(message).await?;
         }
         let (Some(table), Some(summary)) = (table, self.summary.clone()) else {
             let none =
@@ -214,16 +227,4 @@ impl FleetQuery {
         let sent = self.messages.send_timeout(Ok(message), self.shards.deadlines().longest).await;
         sent.map_err(|_| Failure::new(Reason::StreamIdle, "the client has stopped reading the rows"))
     }
-}
-
-fn are_alike(one: &[SqlColumn], other: &[SqlColumn]) -> bool {
-    one.len() == other.len() && one.iter().zip(other).all(|(one, other)| one.name.eq_ignore_ascii_case(&other.name))
-}
-
-/// Returns `user`, and the columns that most databases of a page have: a user may have altered theirs. Empty if all have failed.
-fn usual_columns(page: &[SqlUserResult]) -> Vec<SqlColumn> {
-    let all = || page.iter().filter_map(|one| Some(&one.result.as_ref()?.columns[..]));
-    let user = [SqlColumn { name: "user".to_owned(), declared_type: String::new() }];
-    let usual = all().max_by_key(|one| all().filter(|other| are_alike(one, other)).count());
-    usual.map(|columns| [&user, columns].concat()).unwrap_or_default()
 }

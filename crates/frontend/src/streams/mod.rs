@@ -1,6 +1,7 @@
 //! Requests that are answered by a stream, or arrive as one.
 
 pub(crate) mod changes;
+mod column_sample;
 pub(crate) mod databases;
 pub(crate) mod fleet;
 pub(crate) mod import;
