@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
-use cirrus_frontend::Transport;
+use cirrus_frontend::{Session, Transport};
 use cirrus_machine::Stream;
 use cirrus_proto::internal::v1::{ChangeItem, ItemMode, ItemOutcome, ItemStatus};
 use cirrus_proto::{Failure, Reason};
@@ -67,20 +67,37 @@ impl<'s> Connection<'s> {
         Ok((line, value))
     }
 
-    /// As in memcached, a client that must log in sends its credentials as the value of a `set`.
     async fn authenticate(&mut self, transport: &dyn Transport) -> Result<Store<'s>, End> {
-        let session = match self.service.sessions.log_in(transport, None).await {
-            Err(failure) if failure.reason == Reason::Unauthenticated => {
-                let (line, value) = self.read().await?;
-                let secret = if line.starts_with(b"set ") { value } else { Err(failure) }?;
-                let mut words = secret.splitn(2, |byte| *byte == b' ');
-                let secret = [(); 2].map(|()| words.next().unwrap_or_default());
-                self.service.sessions.log_in(transport, Some(secret)).await.inspect(|_| self.reply("STORED"))
-            }
-            outcome => outcome,
-        }?;
+        let session = self.log_in(transport).await?;
         self.socket.share = Some(session.client().share());
         Ok(Store::new(self.service, session))
+    }
+
+    /// As in memcached, a client that must log in sends its credentials as the value of a `set`.
+    async fn log_in(&mut self, transport: &dyn Transport) -> Result<Session, End> {
+        let sessions = &self.service.sessions;
+        // A hopeless attempt would put a refusal into the audit log for each client that has a secret.
+        if !sessions.needs_secret(transport) {
+            match sessions.log_in(transport, None).await {
+                Err(failure) if failure.reason == Reason::Unauthenticated => {}
+                outcome => return Ok(outcome?),
+            }
+        }
+
+        let (line, value) = self.read().await?;
+        if !line.starts_with(b"set ") {
+            // This client really tries without a secret. It gets the refusal, and so does the audit log.
+            sessions.log_in(transport, None).await?;
+            return Err(End::Closed);
+        }
+
+        let secret = value?;
+        let mut words = secret.splitn(2, |byte| *byte == b' ');
+        let account = words.next().unwrap_or_default();
+        let password = words.next().unwrap_or_default();
+        let session = sessions.log_in(transport, Some([account, password])).await?;
+        self.reply("STORED");
+        Ok(session)
     }
 
     async fn answer(&mut self, store: &Store<'_>, request: Request<'_>) -> Result<(), End> {

@@ -38,6 +38,12 @@ impl Sessions {
         Arc::new(Sessions { frontend, protocol, idle_ids: Mutex::default() })
     }
 
+    /// Whether a login without a secret is certain to be refused.
+    pub fn needs_secret(&self, transport: &dyn Transport) -> bool {
+        let names_caller = transport.certificate().is_some_and(|certificate| certificate.names.is_some());
+        !names_caller && self.frontend.node.evaluators().rights().policy().is_enforced()
+    }
+
     /// `secret` is an account and its password, or `_token` and a token. Without one, the caller is that of the certificate, or anonymous.
     ///
     /// # Errors
