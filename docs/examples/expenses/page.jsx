@@ -3,8 +3,6 @@ import { useLiveQuery } from "cirrus-db/react";
 import { useState } from "react";
 import { createRoot } from "react-dom/client";
 
-const BALANCES = "SELECT friend, sum(cents) AS cents, friend IN reminders AS reminded FROM entries GROUP BY friend HAVING sum(cents)";
-const ENTRIES = "SELECT id, friend, what, cents FROM entries ORDER BY id DESC LIMIT 20";
 const money = (cents) => (cents / 100).toLocaleString("en", { style: "currency", currency: "EUR" });
 
 /** A form that passes its fields to `send`, and shows the error. */
@@ -32,9 +30,8 @@ function Form({ send, button, children }) {
 }
 
 function Expenses({ db, user }) {
-  const database = db.database(user, "expenses");
-  const balances = useLiveQuery(database.liveQuery(BALANCES));
-  const entries = useLiveQuery(database.liveQuery(ENTRIES));
+  const balances = useLiveQuery(db.liveCall("expenses.balances", user));
+  const entries = useLiveQuery(db.liveCall("expenses.latest", user));
   const add = ({ friend, what, amount }) => db.call("expenses.add", user, [friend, what, Math.round(amount * 100)]);
   const error = balances.error ?? entries.error;
   return (

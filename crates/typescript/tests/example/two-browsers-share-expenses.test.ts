@@ -63,13 +63,14 @@ test("in the example", async (context) => {
     await Promise.all([ada.sees("bob owes you €50.00"), bob.sees("You owe ada €50.00")]);
   });
 
-  await context.test("neither can read the other's database, write its own, or act as the other", async () => {
+  await context.test("neither can read the other's database, send SQL to its own, or act as the other", async () => {
     for (const [db, own, other] of [
       [asAda, "ada", "bob"],
       [asBob, "bob", "ada"],
     ] as const) {
       await assert.rejects(db.database(other, "expenses").query("SELECT * FROM entries"), { reason: "PERMISSION_DENIED" });
       await assert.rejects(db.database(own, "expenses").execute("DELETE FROM entries"), { reason: "PERMISSION_DENIED" });
+      await assert.rejects(db.database(own, "expenses").query("SELECT 1"), { reason: "PERMISSION_DENIED" });
       await assert.rejects(db.call("expenses.settle", other, [own]), { reason: "PERMISSION_DENIED" });
     }
   });

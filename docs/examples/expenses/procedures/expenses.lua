@@ -1,4 +1,4 @@
--- Shared expenses. A page may call these with its own user's key, and may write in no other way.
+-- Shared expenses. A page may call these with its own user's key, and may do nothing else.
 
 -- Short, so that you can watch it.
 local REMIND_AFTER_MS = 10 * 1000
@@ -29,6 +29,23 @@ local function book(user, friend, what, cents)
     local insert = "INSERT INTO entries (friend, what, cents, at_ms) VALUES (?, ?, ?, ?)"
     sql.exec(database(user), insert, friend, what, cents, now())
     sql.exec(database(friend), insert, user, what, -cents, now())
+end
+
+--- What each friend owes the user.
+---@procedure balances
+---@key user
+---@read_only
+function balances(user)
+    local query = "SELECT friend, sum(cents) AS cents, friend IN reminders AS reminded FROM entries GROUP BY friend HAVING sum(cents)"
+    return sql.query(database(user), query)
+end
+
+--- The user's newest entries.
+---@procedure latest
+---@key user
+---@read_only
+function latest(user)
+    return sql.query(database(user), "SELECT id, friend, what, cents FROM entries ORDER BY id DESC LIMIT 20")
 end
 
 --- The user has paid for both, so the friend owes half.

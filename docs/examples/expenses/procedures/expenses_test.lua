@@ -13,6 +13,7 @@ function test_a_friend_owes_half_and_is_reminded()
     expect.equal(of_bob("SELECT cents FROM entries"), { { cents = -1500 } })
     advance(10 * 1000)
     expect.equal(of_bob("SELECT friend FROM reminders"), { { friend = "ada" } })
+    expect.equal(call("expenses.balances", "bob"), { { friend = "ada", cents = -1500, reminded = 1 } })
 end
 
 function test_only_the_one_who_is_owed_can_settle()
