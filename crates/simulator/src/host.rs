@@ -105,6 +105,8 @@ pub(crate) struct Settings {
     pub(crate) archives: bool,
     pub(crate) encrypts: bool,
     pub(crate) has_roles: bool,
+    /// Whether writers of all kinds compete for busy databases.
+    pub(crate) has_contention: bool,
     /// Whether a majority of the nodes is lost at the end.
     pub(crate) ends_in_disaster: bool,
     /// Whether the run is a short one for transactions across shards, on machines that are never overloaded. If it has four nodes, an
@@ -135,6 +137,7 @@ impl Settings {
             archives: false,
             encrypts: false,
             has_roles: false,
+            has_contention: false,
             ends_in_disaster: false,
             is_bank_only: false,
             snapshot_log_entries: timing.snapshot_log_entries,
@@ -168,6 +171,8 @@ impl Settings {
             archives: dice.once_in(2),
             encrypts: dice.once_in(3),
             has_roles: dice.once_in(3),
+            // Seven shares no factor with the numbers that choose splits and resizing, so all combinations occur.
+            has_contention: seed % 7 == 4,
             ends_in_disaster: dice.once_in(3),
             is_bank_only: false,
         }
@@ -185,6 +190,7 @@ impl Settings {
             archives: dice.once_in(4),
             encrypts: dice.once_in(4),
             has_roles: dice.once_in(8),
+            has_contention: false,
             ends_in_disaster: false,
             ..Settings::draw(seed)
         }

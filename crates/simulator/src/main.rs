@@ -13,12 +13,14 @@
 //! | `wiretap`, `interference` | the faults that are aimed at transactions across shards |
 //! | `scenario`, `expiry`, `repeats` | what the clients do, and what they check |
 //! | `workloads` | backups, restores, erasures, roles and recoveries, and whether their reports are true |
+//! | `contention` | writers that compete for the same databases, and whether each gets its turn |
 //! | `timing` | single faults in a healthy cluster, and how long it may take to get over each |
 //! | `observer` | the trace, and counters of rare events |
 //! | `campaign` | runs many seeds, reduces the faults of a failed one, and reports |
 
 mod broken_links;
 mod campaign;
+mod contention;
 mod disk;
 mod expiry;
 mod faults;

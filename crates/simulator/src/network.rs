@@ -108,8 +108,13 @@ impl Network {
     /// Returns a network in which no message takes longer than usual.
     pub(crate) fn steady(dice: Dice) -> Network {
         let network = Network::new(dice);
-        network.0.lock().has_spikes = false;
+        network.make_steady();
         network
+    }
+
+    /// From now on, no message takes longer than usual.
+    pub(crate) fn make_steady(&self) {
+        self.0.lock().has_spikes = false;
     }
 
     /// Taps all further connections between nodes.

@@ -192,6 +192,10 @@ async fn check_schedule(client: &Client) -> Result<()> {
 }
 
 async fn schedule_progress(client: &Client) -> Result<ScheduleProgress> {
-    let status = client.admin().list_schedules().await?.schedules.pop().context("there is no schedule")?;
+    let schedules = client.admin().list_schedules().await?.schedules;
+    let status = schedules
+        .into_iter()
+        .find(|status| status.schedule.as_ref().is_some_and(|schedule| schedule.name == "ticks"))
+        .context("there is no schedule")?;
     status.progress.context("its shard did not report its progress")
 }

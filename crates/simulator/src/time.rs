@@ -70,10 +70,13 @@ pub(crate) fn clock(ahead_ms: Arc<AtomicI64>) -> SystemClock {
     SystemClock::new(move || true_ms().saturating_add_signed(ahead_ms.load(Ordering::Relaxed)))
 }
 
+/// The longest time that blocking work takes while the disk works.
+pub(crate) const STALL_MAX: Duration = Duration::from_secs(10);
+
 /// Returns how long the next blocking work of the running host takes. Most of it is quick, unless the disk hangs.
 pub(crate) fn of_blocking_work() -> Duration {
     let most_us = match rand::rng().random_range(0..300) {
-        0 => 10_000_000,
+        0 => STALL_MAX.as_micros() as u64,
         1..=20 => 200_000,
         21..=60 => 5_000,
         61..=150 => 500,

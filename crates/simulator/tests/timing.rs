@@ -92,3 +92,8 @@ fn requests_go_by_way_of_a_third_node_if_no_leader_is_reached_by_all() {
 fn between_distant_nodes_a_put_takes_one_round_trip_however_many_there_are() {
     holds("distance");
 }
+
+#[test]
+fn no_waiter_is_overtaken_without_bound_or_holds_up_another_user() {
+    holds("contention");
+}

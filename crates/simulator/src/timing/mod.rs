@@ -4,6 +4,7 @@
 //! take up to 20 ms, and computing takes no time.
 
 mod cluster;
+mod contention;
 pub(crate) mod cost;
 mod networks;
 
@@ -72,6 +73,8 @@ pub(crate) enum Scenario {
     BrokenLinks,
     /// The nodes are far apart, and many clients write to one shard.
     Distance,
+    /// SQL transactions, calls, timers, messages and schedules compete for the same databases.
+    Contention,
 }
 
 /// Runs a scenario to its end.
@@ -96,6 +99,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::BrokenLink => networks::broken_link(cluster),
             Scenario::BrokenLinks => networks::broken_links(cluster),
             Scenario::Distance => networks::distance(cluster),
+            Scenario::Contention => contention::run(cluster),
         }
     });
     Outcome { violation: ended.err().map(|violation| format!("{violation:#}")), ..Outcome::default() }

@@ -13,12 +13,14 @@
 //! | `memcached` | counts through memcached's protocol | that the node's own retries count nothing twice |
 //! | `redis` | appends to lists in MULTI, and blocks a worker | that the history is strictly serializable, and the worker is woken |
 //! | `post` | sets timers and sends messages | that each takes effect once and in order, also in restores |
+//! | `contention` | lets writers compete for busy databases | that each takes effect once, and gets its turn when all is calm |
 //! | `disaster` | destroys a majority, and recovers | that the survivors serve, and have the data |
 
 mod backups;
 mod bank;
 pub(crate) mod checks;
 mod connections;
+mod contention;
 mod disaster;
 mod key_ring;
 mod ledger;
@@ -40,6 +42,7 @@ use tokio::task::{JoinHandle, spawn_local};
 
 use self::backups::Backups;
 use self::bank::ClosedBank;
+use self::contention::Contenders;
 use self::key_ring::KeyRingCopy;
 use self::ledger::Ledger;
 use crate::host::{Controls, Settings};
@@ -75,6 +78,7 @@ pub(crate) struct Workloads {
     others: Vec<JoinHandle<Result<()>>>,
     key_ring: Option<JoinHandle<Result<KeyRingCopy>>>,
     backups: Option<JoinHandle<Result<Backups>>>,
+    contenders: Option<Contenders>,
 }
 
 impl Workloads {
@@ -99,15 +103,28 @@ impl Workloads {
             others.push(spawn_local(redis::run(config.connector.clone(), site.clone())));
             others.push(post::start(client, site).await?);
         }
+        let mut contenders = None;
+        if site.settings.has_contention {
+            contenders = Some(Contenders::start(client, config, site).await?);
+        }
         let key_ring =
             site.settings.encrypts.then(|| spawn_local(key_ring::run(client.clone(), ledger.clone(), site.clone())));
         let backups = site.settings.archives.then(|| spawn_local(Backups::run(client.clone(), site.clone())));
-        Ok(Workloads { client: client.clone(), site: site.clone(), ledger, bank, others, key_ring, backups })
+        Ok(Workloads {
+            client: client.clone(),
+            site: site.clone(),
+            ledger,
+            bank,
+            others,
+            key_ring,
+            backups,
+            contenders,
+        })
     }
 
     /// Checks all promises, after the faults have ended. This comes last, since it may destroy nodes.
     pub(crate) async fn check(self) -> Result<()> {
-        let Workloads { client, site, ledger, bank, others, key_ring, backups } = self;
+        let Workloads { client, site, ledger, bank, others, key_ring, backups, contenders } = self;
         let mut bank = bank.await??;
         bank.check_present().await?;
         for task in others {
@@ -120,6 +137,9 @@ impl Workloads {
         ledger.check_present(&client).await?;
         if let Some(task) = backups {
             task.await??.check(&ledger, &bank, copy.as_ref()).await?;
+        }
+        if let Some(contenders) = contenders {
+            contenders.check(&site).await?;
         }
         if site.settings.ends_in_disaster {
             disaster::run(&client, &ledger, &site).await?;

@@ -9,6 +9,7 @@ use cirrus_tests::wait::within;
 use cirrus_tests::{bank, post};
 
 use super::Site;
+use crate::contention;
 use crate::progress::PATIENCE;
 
 /// Longer than any clock is wrong.
@@ -42,6 +43,11 @@ pub(super) async fn enforce(client: &Client) -> Result<String> {
         change(client, Change::SetRole(Role { name: "postman".into(), rules: vec![post::RULE.into()] })).await?;
         let roles = vec!["procedure".into(), "postman".into()];
         change(client, Change::SetLibrary(LibraryRoles { library: post::LIBRARY_NAME.to_owned(), roles })).await?;
+        let rules = vec![contention::RULE.into()];
+        change(client, Change::SetRole(Role { name: "contender".into(), rules })).await?;
+        let roles = vec!["procedure".into(), "writer".into(), "contender".into()];
+        change(client, Change::SetLibrary(LibraryRoles { library: contention::LIBRARY_NAME.to_owned(), roles }))
+            .await?;
         token(client, "operator").await
     });
     let issued = issued.await?;
