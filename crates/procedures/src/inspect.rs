@@ -57,6 +57,16 @@ pub fn inspect(
 ) -> Result<Inspected, Failure> {
     check_library_name(name)?;
     limits.check_source("source", source)?;
+    cirrus_stack::run(|| load(name, source, limits, extension, resolve))
+}
+
+fn load(
+    name: &str,
+    source: &[u8],
+    limits: &Limits,
+    extension: &Extension,
+    resolve: &Resolve<'_>,
+) -> Result<Inspected, Failure> {
     let bytecode = compile(name, source)?;
     let machine = VirtualMachine::new(Arc::default(), Platform::default(), extension).map_err(Failure::internal)?;
     machine.begin(limits, None).map_err(|error| invalid(name, &error))?;

@@ -29,11 +29,9 @@
 //! A call may use the clock and random numbers, unlike in systems that run scripts on every replica: only one node runs the call, and the
 //! Raft log carries its effects to the others.
 //!
-//! Interrupts have a limitation: they occur only at function calls, returns, loop iterations and steps of a pattern search. A long sequence
-//! of other instructions delays them, and nothing prevents a library from containing one. For example, a function that only repeated
-//! `t = a .. b` with strings of a megabyte ran for seconds beyond its limit of 100 ms before it was killed. Memory remains limited.
-//! Therefore, only let people upload libraries if you trust them not to do this. Interrupts do not limit the compiler either;
-//! `compiling.rs` prevents sources from keeping it busy for long.
+//! Luau interrupts a script at function calls, returns, loop iterations and steps of a pattern search. `compiling/` adds safepoints to long
+//! sequences of other instructions. Interrupts do not limit the compiler, so that module also prevents sources from keeping it busy for
+//! long. Users' code is compiled and run on the large stack of `cirrus-stack`.
 //!
 //! Lint, the test runner and the types for editors are in `cirrus-devtools`.
 //!
@@ -83,12 +81,17 @@ pub mod extension {
         Access, Answer, MANY, Operation, PIECE_BYTES, Raised, Run, check_budget, expect_text, hex_value, in_pieces,
         one, prefix_end, string,
     };
-    pub use crate::compiling::{Levels, bytecode};
+    pub use crate::compiling::{Levels, Safepoints, bytecode};
     pub use crate::errors::call_memory;
     pub use crate::text::{integer, text, type_name};
     pub use crate::vm::budget::CpuBudget;
     pub use crate::vm::machine::run_prelude;
     pub use crate::vm::unprotected::unprotected;
+}
+
+/// Reads Luau's bytecode.
+pub mod bytecode {
+    pub use crate::compiling::chunk::{Chunk, Function, Local, Unreadable};
 }
 
 /// The sandbox itself, for tools that look into it or run their own code in it.

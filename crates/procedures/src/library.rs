@@ -4,7 +4,7 @@ use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::name::{NAME_CHARACTERS_MAX, is_name};
 
-use crate::compiling::{self, Levels};
+use crate::compiling::{self, Levels, Safepoints};
 use crate::errors::{library_invalid, syntax_error};
 
 /// A library as stored in the catalog, which contains the data about the whole cluster.
@@ -74,8 +74,8 @@ pub fn compile(name: &str, source: &[u8]) -> Result<Vec<u8>, Failure> {
         let message = format!("{name}:{line}: the source is not UTF-8 at byte {offset}");
         return Err(library_invalid(name, message, Some(line)).with("offset", offset));
     }
-    // Debug level 1 preserves the line numbers and function names that error messages contain.
-    compiling::bytecode(source, Levels { optimization: 1, debug: 1 }).map_err(|error| match error {
+    let levels = Levels { optimization: 1, safepoints: Safepoints::Sparse };
+    compiling::bytecode(source, levels).map_err(|error| match error {
         mlua::Error::SyntaxError { message, .. } => syntax_error(name, &message),
         other => library_invalid(name, other.to_string(), None),
     })

@@ -160,7 +160,8 @@ impl Runtime {
         transaction.set_read_only(declaration.is_some_and(|declaration| declaration.read_only));
         // A script may be hostile, and might find a bug in the virtual machine. A panic there must end only the call, not the shard.
         self.control.begin(&invocation);
-        let called = catch_unwind(AssertUnwindSafe(|| self.attempt(invocation, transaction, scope, databases)));
+        let attempt = || self.attempt(invocation, transaction, scope, databases);
+        let called = catch_unwind(AssertUnwindSafe(|| cirrus_stack::run(attempt)));
         transaction.set_read_only(false);
         let outcome = called.unwrap_or_else(|_| {
             tracing::error!(library = library.name, function, "a call panicked");

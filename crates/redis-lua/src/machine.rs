@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_procedures::Extension;
-use cirrus_procedures::extension::{ExtensionState, Levels, bytecode, run_prelude};
+use cirrus_procedures::extension::{ExtensionState, Levels, Safepoints, bytecode, run_prelude};
 use cirrus_procedures::sandbox::{Platform, VirtualMachine, redis_command, redis_reply};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis::arguments::{is, shown};
-use cirrus_redis::{Context, Error, Kind, Reply, Result, fail, names, table};
+use cirrus_redis::{Context, Error, Kind, Reply, Result, SCRIPT_CPU_FACTOR, fail, names, table};
 use hashlink::LinkedHashMap;
 use mlua::chunk::ChunkMode;
 use mlua::{Function, LuaString, MultiValue, Table, Value};
@@ -18,8 +18,6 @@ use crate::result::{self, failure};
 
 /// What a script or a function can declare. Only the first has an effect here.
 pub(crate) const FLAGS: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
-/// A script gets this many times the time of a procedure, since those of job queues move thousands of jobs at once.
-const CPU_FACTOR: u64 = 10;
 /// This much of a script's time counts as one byte of work, so that a request with slow scripts takes no further ones.
 const NANOSECONDS_PER_WORK: u128 = 16;
 const COMPILED_MAX: usize = 256;
@@ -77,7 +75,8 @@ pub(crate) fn shebang(source: &[u8]) -> Option<(String, Vec<String>)> {
 
 /// The environment must not be marked as safe: Luau would then use the names that it has found among the procedures' globals.
 fn load(lua: &mlua::Lua, environment: Table, chunk: &str, source: &[u8]) -> mlua::Result<Function> {
-    let loaded = lua.load(bytecode(source, Levels { optimization: 1, debug: 1 })?).set_mode(ChunkMode::Binary);
+    let levels = Levels { optimization: 1, safepoints: Safepoints::Dense };
+    let loaded = lua.load(bytecode(source, levels)?).set_mode(ChunkMode::Binary);
     loaded.set_name(format!("={chunk}")).set_environment(environment).into_function()
 }
 
@@ -130,7 +129,7 @@ impl Machine {
     /// Starts the limits of one command. A transaction's scripts share their time.
     pub(crate) fn begin(&self, cx: &Context<'_, '_>) -> Result<()> {
         let limits = cx.transaction().limits();
-        let call_cpu_ms = (limits.call_cpu_ms * CPU_FACTOR).saturating_sub(cx.script_time.as_millis() as u64);
+        let call_cpu_ms = (limits.call_cpu_ms * SCRIPT_CPU_FACTOR).saturating_sub(cx.script_time.as_millis() as u64);
         self.vm.begin(&Limits { call_cpu_ms, ..*limits }, None).map_err(failure)
     }
 
@@ -140,7 +139,7 @@ impl Machine {
         cx.script_time += used;
         let spent = cx.spend((used.as_nanos() / NANOSECONDS_PER_WORK) as usize);
         if self.vm.budget().is_exhausted() {
-            let limit_ms = cx.transaction().limits().call_cpu_ms * CPU_FACTOR;
+            let limit_ms = cx.transaction().limits().call_cpu_ms * SCRIPT_CPU_FACTOR;
             return Err(Failure::new(
                 Reason::CallTimeout,
                 format!("the script was killed after {limit_ms} ms, and has changed nothing"),

@@ -27,14 +27,14 @@ impl Scripts for Interpreter {
     ) -> Result<Reply> {
         let mut machine = self.machines.take(&owner).map_or_else(Machine::new, Ok)?;
         machine.begin(cx)?;
-        let outcome = match spec.name {
+        let outcome = cirrus_stack::run(|| match spec.name {
             "script|load" => load(&mut machine, cx, &words[2]).map(|_| sha1_hex(&words[2]).into()),
             "function|load" => functions::load(&mut machine, cx, &words[2..]),
             "function|list" => functions::list(&mut machine, cx, &words[2..]),
             "function|delete" => functions::delete(cx, &words[2]),
             "function|flush" => functions::flush(cx, &words[2..]),
             _ => invoke(&mut machine, cx, spec, words, sources),
-        };
+        });
         let ended = machine.end(cx);
         self.machines.put(owner, machine);
         ended.and(outcome)

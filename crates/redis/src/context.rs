@@ -1,17 +1,21 @@
 //! What a command sees: the keys of one database, as far as its rights and its limit of work reach.
 
 use std::cell::Cell;
+use std::cmp::Ordering;
 
 use bytes::Bytes;
 use cirrus_engine::{KeyScope, Transaction, Value, check_key};
 use cirrus_proto::v1::{RedisWait, ValueType};
 use cirrus_proto::{Failure, Reason};
 
-use crate::{Cursors, Error, Kind, Reply, Result, Spec, fail, names};
+use crate::{Cursors, Error, Kind, Reply, Result, Spec, TimeLimit, fail, names};
 
 /// Looking up a key counts as reading this many bytes, and handling an element as that many.
 pub(crate) const KEY_WORK: usize = 256;
 pub(crate) const ELEMENT_WORK: usize = 96;
+
+/// This many elements are sorted without a look at the clock.
+const FIRST_RUN_ELEMENTS: usize = 256;
 
 /// What the commands of one unit, script or `redis.call` share.
 pub struct Context<'a, 'v> {
@@ -31,6 +35,7 @@ pub struct Context<'a, 'v> {
     pub(crate) wait: Option<RedisWait>,
     pub(crate) work: Cell<usize>,
     work_max: usize,
+    time_limit: Option<&'a dyn TimeLimit>,
 }
 
 impl<'a, 'v> Context<'a, 'v> {
@@ -48,7 +53,14 @@ impl<'a, 'v> Context<'a, 'v> {
             wait: None,
             work: Cell::new(0),
             work_max,
+            time_limit: None,
         }
+    }
+
+    /// Makes commands stop when their time is up.
+    #[must_use]
+    pub fn with_time_limit(self, time_limit: &'a dyn TimeLimit) -> Self {
+        Context { time_limit: Some(time_limit), ..self }
     }
 
     /// Returns the transaction.
@@ -82,7 +94,7 @@ impl<'a, 'v> Context<'a, 'v> {
     /// Counts work.
     ///
     /// # Errors
-    /// RESULT_TOO_LARGE once there has been too much.
+    /// RESULT_TOO_LARGE once there has been too much; the failure of the [`TimeLimit`].
     pub fn spend(&self, bytes: usize) -> Result<()> {
         self.work.set(self.work.get().saturating_add(bytes));
         if self.work.get() > self.work_max {
@@ -95,7 +107,31 @@ impl<'a, 'v> Context<'a, 'v> {
             )
             .into());
         }
+        self.check_time(bytes)
+    }
+
+    /// Fails if the time is up. For a step of work that was counted in advance.
+    pub(crate) fn check_time(&self, work: usize) -> Result<()> {
+        if let Some(Err(failure)) = self.time_limit.map(|time_limit| time_limit.check(work)) {
+            self.require_own_thread()?;
+            return Err(failure.into());
+        }
         Ok(())
+    }
+
+    /// A stable sort that can be stopped. It sorts ever longer runs, in which the standard library finds and merges the shorter ones.
+    pub(crate) fn sort_by<T>(&self, elements: &mut [T], compare: impl Fn(&T, &T) -> Ordering) -> Result<()> {
+        let mut run_length = FIRST_RUN_ELEMENTS;
+        loop {
+            for run in elements.chunks_mut(run_length) {
+                self.check_time(run.len() * ELEMENT_WORK)?;
+                run.sort_by(&compare);
+            }
+            if run_length >= elements.len() {
+                return Ok(());
+            }
+            run_length *= 2;
+        }
     }
 
     /// Returns the stored key with the messages or the functions that belong here.
@@ -112,7 +148,7 @@ impl<'a, 'v> Context<'a, 'v> {
         check_key(stored_key, self.tx.limits())?;
         self.scope.check(stored_key)?;
         let value = self.tx.get_any(stored_key)?;
-        self.spend(KEY_WORK + value.as_ref().map_or(0, |value| value.value.len()))?;
+        self.spend(KEY_WORK + value.as_ref().map_or(0, reading_work))?;
         Ok(value)
     }
 
@@ -170,4 +206,9 @@ impl<'a, 'v> Context<'a, 'v> {
             Reply::Array(pairs.into_flattened())
         }
     }
+}
+
+/// A collection's root is read with its key, and counts like any other page.
+pub(crate) fn reading_work(value: &Value) -> usize {
+    value.value.len() + value.collection.as_ref().map_or(0, |collection| collection.root.len() / 4)
 }

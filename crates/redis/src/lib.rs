@@ -9,7 +9,7 @@
 //! Invariants:
 //! - A command that answers with one of Redis's errors has changed nothing. After an [`Error::Failure`], the caller must roll back.
 //! - Every key passes the [`Context`], which checks the rights to it.
-//! - A command's work is counted, and so bounds its time and its memory.
+//! - A command's work is counted, which bounds its memory. Each step also asks a [`TimeLimit`], which measures its time.
 //!
 //! `cirrus-redis-lua` adds scripts, and `cirrus-resp` serves connections. Replies and error texts are those of Redis 7.0.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
@@ -27,6 +27,7 @@ pub mod request;
 mod runner;
 mod spec;
 pub mod table;
+mod time_limit;
 mod tree;
 mod watches;
 
@@ -35,5 +36,6 @@ pub use context::Context;
 pub use cursors::Cursors;
 pub use error::{Error, Result, fail};
 pub use reply::Reply;
-pub use runner::{Pace, Runner, Scope, ScriptOwner, Scripts};
+pub use runner::{Pace, Runner, SCRIPT_CPU_FACTOR, Scope, ScriptOwner, Scripts};
 pub use spec::{Keys, Kind, Spec};
+pub use time_limit::TimeLimit;

@@ -1,5 +1,10 @@
 //! Redis's glob patterns: `*`, `?`, `[a-z]`, `[^a]` and `\`. Libraries for paths treat slashes, and malformed patterns, differently.
 
+use std::convert::Infallible;
+
+/// A match can be stopped after about this many steps.
+const STEPS_BETWEEN_CHECKS: usize = 16 << 10;
+
 /// Returns an upper bound on the steps of [`matches()`].
 pub fn cost(pattern: &[u8], text: &[u8]) -> usize {
     let after_star = pattern.iter().position(|byte| *byte == b'*').map_or(0, |star| pattern.len() - star - 1);
@@ -12,24 +17,41 @@ pub fn literal_prefix(pattern: &[u8]) -> &[u8] {
 }
 
 /// Whether the whole text matches.
-pub fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
+pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
+    let Ok(is_match) = try_matches(pattern, text, |_| Ok::<(), Infallible>(()));
+    is_match
+}
+
+/// Like [`matches()`], but reports its steps to `check` from time to time, and stops if that fails.
+pub(crate) fn try_matches<E>(
+    mut pattern: &[u8],
+    mut text: &[u8],
+    check: impl Fn(usize) -> Result<(), E>,
+) -> Result<bool, E> {
+    let mut steps = 0;
     // Only the last star ever needs to take more.
     let mut after_star: Option<(&[u8], &[u8])> = None;
     while let [byte, rest @ ..] = text {
         if let [b'*', more @ ..] = pattern {
             if more.is_empty() {
-                return true;
+                return Ok(true);
             }
             (after_star, pattern) = (Some((more, rest)), more);
         } else if let Some(more) = take(pattern, *byte) {
             (pattern, text) = (more, rest);
         } else {
-            let Some(resumed) = after_star else { return false };
+            let Some(resumed) = after_star else { return Ok(false) };
             (pattern, text) = resumed;
             after_star = text.get(1..).map(|rest| (pattern, rest));
+
+            steps += pattern.len();
+            if steps >= STEPS_BETWEEN_CHECKS {
+                check(steps)?;
+                steps = 0;
+            }
         }
     }
-    pattern.iter().all(|byte| *byte == b'*')
+    Ok(pattern.iter().all(|byte| *byte == b'*'))
 }
 
 /// Returns the rest of the pattern, if its first element matches the byte.

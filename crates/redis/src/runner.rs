@@ -1,12 +1,16 @@
 //! Runs the units of a request on a shard's leader.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use cirrus_engine::{KeyScope, Savepoint, Transaction};
 use cirrus_proto::internal::v1::Table;
+use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{RedisExecuteRequest, RedisExecuteResponse, RedisResult, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
 
+use crate::time_limit::RequestClock;
 use crate::watches::MissingKeys;
 use crate::{Context, Cursors, Error, Kind, Reply, Result, Spec, request, table};
 
@@ -15,6 +19,15 @@ const WORK_TARGET: usize = 2 << 20;
 const BYTES_TARGET: usize = 512 << 10;
 /// A unit may handle this many times as much as it may write.
 const WORK_PER_WRITTEN_BYTE: usize = 64;
+
+/// The CPU time of a whole request while other tasks wait for its thread.
+const SHARED_THREAD_TIME: Duration = Duration::from_millis(4);
+/// On a thread of its own, a request takes no further unit after this much CPU time.
+const TIME_TARGET: Duration = Duration::from_millis(20);
+/// A unit gets this much CPU time however little procedures get, so that every stored element can be read and removed.
+const UNIT_TIME_MIN: Duration = Duration::from_millis(150);
+/// A script gets this many times the time of a procedure, since those of job queues move thousands of jobs at once.
+pub const SCRIPT_CPU_FACTOR: u64 = 10;
 
 /// Identifies callers who may know each other's data. Only their scripts may share memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -80,6 +93,7 @@ struct Unit<'r> {
     scope: &'r dyn Scope,
     scripts: Option<&'r mut dyn Scripts>,
     missing: &'r mut MissingKeys,
+    clock: &'r RequestClock,
     /// Where the request began.
     start: Savepoint,
 }
@@ -121,12 +135,17 @@ impl<S: Scripts> Runner<S> {
             if pace != Pace::Patient { WORK_TARGET } else { tx.limits().write_set_bytes * WORK_PER_WRITTEN_BYTE };
         let (mut results, mut work, mut reply_bytes, start) =
             (Vec::with_capacity(request.units.len()), 0, 0, tx.savepoint());
+        let clock = &RequestClock::default();
+        clock.allow(SHARED_THREAD_TIME);
         for unit in &request.units {
+            if pace == Pace::Patient {
+                clock.allow(unit_time(tx.limits()));
+            }
             let (before, is_first) = (tx.savepoint(), results.is_empty());
-            let mut cx = Context::new(tx, scope, work_max);
+            let mut cx = Context::new(tx, scope, work_max).with_time_limit(clock);
             (cx.prefix, cx.resp3, cx.cursors) = (prefix.clone(), unit.resp3, Some(&mut self.cursors));
             let scripts = (pace == Pace::Patient).then_some(&mut self.scripts as &mut dyn Scripts);
-            let outcome = Unit { request, unit, scope, scripts, missing: &mut self.missing, start }.run(&mut cx);
+            let outcome = Unit { request, unit, scope, scripts, missing: &mut self.missing, clock, start }.run(&mut cx);
             work = cx.work.get().saturating_add(work);
             let result = match outcome.inspect_err(|_| tx.rollback_to(before)) {
                 Ok(result) => result,
@@ -141,7 +160,8 @@ impl<S: Scripts> Runner<S> {
             };
             reply_bytes += result.replies.iter().map(Bytes::len).sum::<usize>();
             results.push(result);
-            if work >= WORK_TARGET || reply_bytes + tx.write_set_bytes() >= BYTES_TARGET {
+            if work >= WORK_TARGET || reply_bytes + tx.write_set_bytes() >= BYTES_TARGET || clock.used() >= TIME_TARGET
+            {
                 break;
             }
         }
@@ -150,6 +170,11 @@ impl<S: Scripts> Runner<S> {
         }
         Ok(RedisExecuteResponse { results })
     }
+}
+
+/// Returns the CPU time of a unit without scripts.
+fn unit_time(limits: &Limits) -> Duration {
+    Duration::from_millis(limits.call_cpu_ms).max(UNIT_TIME_MIN)
 }
 
 fn aborted(reply: &Reply, unit: &RedisUnit) -> RedisResult {
@@ -206,6 +231,8 @@ impl Unit<'_> {
             }
             (_, Some(scripts)) => {
                 self.scope.check_scripts()?;
+                let script_time = Duration::from_millis(cx.tx.limits().call_cpu_ms * SCRIPT_CPU_FACTOR);
+                self.clock.raise_limit(unit_time(cx.tx.limits()) + script_time);
                 let prefix = cx.prefix.clone();
                 let outcome = scripts.run(cx, self.scope.script_owner(), spec, words, &self.request.scripts);
                 (cx.prefix, cx.resp3, cx.wait) = (prefix, self.unit.resp3, None);

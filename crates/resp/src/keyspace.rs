@@ -149,19 +149,30 @@ async fn flush(session: &Session, prefix: Bytes) -> Result<(), Error> {
         let mut by_shard = BTreeMap::<_, Vec<Bytes>>::new();
         for KeyValuePair { key, .. } in pairs {
             let shard = walk.slots.iter().position(|slots| slots.has_key(&key));
-            by_shard.entry(shard).or_insert_with(|| vec!["DEL".into()]).push(key);
+            by_shard.entry(shard).or_default().push(key);
         }
-        for words in by_shard.into_values() {
-            let units = vec![RedisUnit { commands: request::to_bytes(&words), ..Default::default() }];
-            let request =
-                RedisExecuteRequest { key: words[1].clone(), units, needs_no_space: true, ..Default::default() };
-            let results = session.backend().execute(request, true).await?.results;
-            if let Some((Reply::Error(text), _)) =
-                results.iter().flat_map(|result| &result.replies).find_map(Reply::decode)
-            {
+        for keys in by_shard.into_values() {
+            delete(session, &keys).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes keys of one shard. Each has a unit of its own, since many large values together would exceed a unit's limits.
+async fn delete(session: &Session, mut keys: &[Bytes]) -> Result<(), Error> {
+    let unit =
+        |key: &Bytes| RedisUnit { commands: request::to_bytes(&["DEL".into(), key.clone()]), ..Default::default() };
+    while let Some(first) = keys.first() {
+        let units = keys.iter().take(session.backend().limits().operations).map(unit).collect();
+        let request = RedisExecuteRequest { key: first.clone(), units, needs_no_space: true, ..Default::default() };
+        let results = session.backend().execute(request, true).await?.results;
+
+        for reply in results.iter().flat_map(|result| &result.replies) {
+            if let Some((Reply::Error(text), _)) = Reply::decode(reply) {
                 return Err(Error::Reply(text.into()));
             }
         }
+        keys = &keys[results.len()..];
     }
     Ok(())
 }

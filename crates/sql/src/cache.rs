@@ -1,13 +1,13 @@
 //! Keeps databases open between requests.
 
 use hashlink::LinkedHashMap;
-use rusqlite::Connection;
 
 use crate::DatabaseId;
+use crate::sqlite::connection::OwnedConnection;
 
 /// An open database.
 pub(crate) struct Open {
-    pub(crate) connection: Connection,
+    pub(crate) connection: OwnedConnection,
     /// The generation of the pages in the connection's memory. Every change to the stored pages gives the database a new generation. The
     /// connection may only be used while the two generations are equal. They differ after an abandoned transaction, another node's writes,
     /// or an import.
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     fn open(generation: u64, held_bytes: i64) -> Open {
-        Open { connection: Connection::open_in_memory().unwrap(), generation, held_bytes }
+        Open { connection: rusqlite::Connection::open_in_memory().unwrap().into(), generation, held_bytes }
     }
 
     fn id(number: u32) -> DatabaseId {

@@ -9,7 +9,6 @@ use cirrus_proto::internal::v1::{StoredDatabase, Table};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
-use rusqlite::Connection;
 
 use crate::DatabaseId;
 use crate::cache::{Open, OpenDatabases};
@@ -20,7 +19,7 @@ use crate::prepared::{Basis, Outcome, Preparation, Prepared};
 use crate::request::{Request, Staging};
 use crate::schema::{Schema, failure};
 use crate::sqlite::authorizer::{Authorizer, Mode};
-use crate::sqlite::connection::{self, Purpose};
+use crate::sqlite::connection::{self, OwnedConnection, Purpose};
 use crate::sqlite::errors;
 use crate::sqlite::file::{File, Written};
 use crate::sqlite::running::{Committed, Reads, Running, run};
@@ -67,7 +66,10 @@ const _: () = {
 enum Access<'a, 'p> {
     Execute,
     /// Only read. If there is a callback, it receives the results as a stream.
-    Query(Option<&'a mut TakeParts<'p>>),
+    Query {
+        parts: Option<&'a mut TakeParts<'p>>,
+        cpu_ms: u64,
+    },
 }
 
 /// The outcome of evaluating a request.
@@ -249,7 +251,7 @@ impl Databases {
         self.spent = Spent::default();
         request.check(&self.limits)?;
         let before = live_entry(transaction, request.database)?;
-        self.read(transaction, before.as_ref(), transaction.now_ms(), request, None)
+        self.read(transaction, before.as_ref(), transaction.now_ms(), request, None, self.limits.cpu_ms)
     }
 
     fn query_over(
@@ -269,7 +271,9 @@ impl Databases {
         if stored.is_some_and(|(schema, entry)| schema.needs_stored_upgrade(entry, now_ms)) {
             return Err(self.defer(Staging::Upgrade));
         }
-        self.read(reads, before.as_ref(), now_ms, request, parts)
+        // No shard waits for a query, so it gets time by the size of its database.
+        let cpu_ms = self.limits.scaled_to(before.as_ref().map_or(0, size_bytes)).cpu_ms;
+        self.read(reads, before.as_ref(), now_ms, request, parts, cpu_ms)
     }
 
     fn read(
@@ -279,10 +283,12 @@ impl Databases {
         now_ms: u64,
         request: Request<'_>,
         mut parts: Option<&mut TakeParts<'_>>,
+        cpu_ms: u64,
     ) -> Result<Vec<ResultSet>, Failure> {
-        let evaluated = match self.evaluate(reads, before, request, Access::Query(parts.as_deref_mut()), now_ms) {
+        let access = Access::Query { parts: parts.as_deref_mut(), cpu_ms };
+        let evaluated = match self.evaluate(reads, before, request, access, now_ms) {
             Err(upgrade) if upgrade.reason == Reason::SchemaUpgradeFailed => self
-                .evaluate(reads, before, Request { schema: None, ..request }, Access::Query(parts), now_ms)
+                .evaluate(reads, before, Request { schema: None, ..request }, Access::Query { parts, cpu_ms }, now_ms)
                 .map_err(|failure| failure::blame_upgrade(upgrade, failure)),
             outcome => outcome,
         }?;
@@ -390,9 +396,10 @@ impl Databases {
         now_ms: u64,
     ) -> Result<(Vec<ResultSet>, Written, Option<Open>), Failure> {
         let (id, schema) = (request.database, request.schema.filter(|schema| schema.version() > entry.schema_version));
-        let upgrades_for_query = schema.is_some() && matches!(access, Access::Query(_));
+        let upgrades_for_query = schema.is_some() && matches!(access, Access::Query { .. });
         let limits = if upgrades_for_query { &self.limits.scaled_to(size_bytes(entry)) } else { &self.limits };
-        let limit = Duration::from_millis(self.limits.cpu_ms).saturating_sub(request.spent.cpu);
+        let cpu_ms = if let Access::Query { cpu_ms, .. } = access { cpu_ms } else { self.limits.cpu_ms };
+        let limit = Duration::from_millis(cpu_ms).saturating_sub(request.spent.cpu);
         let slice = self.slice.or(self.upgrade_slice.filter(|_| schema.is_some() && entry.page_count > 0));
         let running = Running {
             reads,
@@ -448,14 +455,14 @@ impl Databases {
 /// If `schema` is set, upgrades the database to it, and then runs the statements. Also returns the connection, if the next request may use
 /// it.
 fn run_statements(
-    kept: Option<Connection>,
+    kept: Option<OwnedConnection>,
     running: &Running<'_>,
     request: Request<'_>,
     access: Access<'_, '_>,
     schema: Option<&Schema>,
     entry: &StoredDatabase,
     limits: &SqlLimits,
-) -> (Result<Vec<ResultSet>, Failure>, Option<Connection>) {
+) -> (Result<Vec<ResultSet>, Failure>, Option<OwnedConnection>) {
     let opened = match kept {
         Some(connection) => Ok(connection),
         None => connection::open(entry.page_bytes as usize, Purpose::Requests, limits),
@@ -466,7 +473,7 @@ fn run_statements(
     };
     let (read_only, parts) = match access {
         Access::Execute => (false, None),
-        Access::Query(parts) => (true, parts),
+        Access::Query { parts, .. } => (true, parts),
     };
     let session = Session::new(&connection, running, limits).with_options(
         request.types_as_written,

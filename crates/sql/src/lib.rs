@@ -27,6 +27,7 @@
 //!   machine is opened.
 //! - Every request ends: CPU time, memory, results, values and the size of the database are limited, and another thread can end it with a
 //!   kill flag. It can be stopped at any instruction, and no function takes long (`functions/`).
+//! - SQLite runs and closes on the large stack of `cirrus-stack`, of which a request may use only a small part (`limits/depth.rs`).
 //! - A request leaves nothing on its connection for the next one: no temporary tables, foreign key setting or last row id.
 //! - No statement, file or body can make this crate panic. If the code around SQLite panicked all the same, only the request would fail,
 //!   and its connection would be closed.

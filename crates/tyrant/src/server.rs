@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use cirrus_procedures::LogLevel;
 use cirrus_procedures::extension::{
-    Access, Answer, Levels, Operation, Raised, bytecode, check_budget, expect_text, one, string, type_name, write_line,
+    Access, Answer, Levels, Operation, Raised, Safepoints, bytecode, check_budget, expect_text, one, string, type_name,
+    write_line,
 };
 use mlua::chunk::ChunkMode;
 use mlua::{Lua, Value};
@@ -95,7 +96,7 @@ fn load(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     };
     // Do not optimise. Otherwise, Luau would look up some global variables when it loads the chunk, and the chunk's functions would not see
     // later assignments to them.
-    let compiled = bytecode(&source, Levels { optimization: 0, debug: 1 });
+    let compiled = bytecode(&source, Levels { optimization: 0, safepoints: Safepoints::Dense });
     let bytecode = match compiled {
         Ok(bytecode) => bytecode,
         Err(mlua::Error::SyntaxError { message, .. }) => {

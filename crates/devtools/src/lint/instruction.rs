@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use super::bytecode::Unreadable;
+use cirrus_procedures::bytecode::Unreadable;
 
 /// Registers of a function's stack frame.
 pub(super) type Registers = Range<u16>;

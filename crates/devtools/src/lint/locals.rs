@@ -1,7 +1,7 @@
 //! Finds out how a function uses its local variables.
 
-use super::bytecode::{Function, Unreadable};
 use super::instruction::{CAPTURE_REFERENCE, Instruction, Kind};
+use cirrus_procedures::bytecode::{Function, Unreadable};
 
 /// A function's uses of one local variable.
 #[derive(Clone, Copy, Default)]

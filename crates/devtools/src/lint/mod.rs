@@ -12,11 +12,10 @@
 //! | `not-linted` | Luau compiles the source, but lint cannot read the result |
 //! | `more` | there are more than [`WARNINGS_MAX`] warnings |
 //!
-//! Lint reads the bytecode from Luau's own compiler (`bytecode.rs`, `instruction.rs`). It therefore agrees with Luau about every source,
+//! Lint reads the bytecode from Luau's own compiler (`instruction.rs`). It therefore agrees with Luau about every source,
 //! and deeply nested hostile sources use up neither its stack nor its time (docs/decisions/0015). The known names are read from a real
 //! sandbox, and the numbers of arguments come from the functions' own checks.
 
-mod bytecode;
 mod instruction;
 mod locals;
 mod sandbox;
@@ -27,7 +26,7 @@ use std::panic::catch_unwind;
 
 use mlua::chunk::Compiler;
 
-use bytecode::{Chunk, Unreadable};
+use cirrus_procedures::bytecode::{Chunk, Unreadable};
 use cirrus_procedures::sandbox::compile;
 use sandbox::Sandbox;
 
@@ -60,7 +59,8 @@ pub fn lint_test(source: &[u8]) -> Vec<Warning> {
 
 fn lint_in(source: &[u8], sandbox: fn() -> mlua::Result<&'static Sandbox>) -> Vec<Warning> {
     // A panic while reading bytecode must not make an upload fail.
-    catch_unwind(|| warnings(source, sandbox)).unwrap_or_else(|_| vec![not_linted("lint hit a fault")])
+    catch_unwind(|| cirrus_stack::run(|| warnings(source, sandbox)))
+        .unwrap_or_else(|_| vec![not_linted("lint hit a fault")])
 }
 
 fn warnings(source: &[u8], sandbox: fn() -> mlua::Result<&'static Sandbox>) -> Vec<Warning> {

@@ -8,10 +8,10 @@
 
 use std::collections::HashSet;
 
-use super::bytecode::{Chunk, Function, Local, Unreadable};
 use super::instruction::{ALL, CAPTURE_REFERENCE, CAPTURE_UPVALUE, CAPTURE_VALUE, Instruction, Kind};
 use super::locals::{self, LocalUse};
 use super::sandbox::{Global, Sandbox};
+use cirrus_procedures::bytecode::{Chunk, Function, Local, Unreadable};
 
 /// A probable mistake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

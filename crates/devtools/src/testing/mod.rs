@@ -105,11 +105,12 @@ pub fn run_tests(
     let compiled = cirrus_procedures::sandbox::compile(file.name, file.source);
     let bytecode = compiled.map_err(|failure| TestFailure::of_file(file.name, &failure))?;
     let harness = || Harness::new(file, &bytecode, linker, settings);
-    let tests: Vec<String> = harness()?.list()?.into_iter().filter(|name| wanted(name)).collect();
+    let listed = cirrus_stack::run(|| harness()?.list())?;
+    let tests: Vec<String> = listed.into_iter().filter(|name| wanted(name)).collect();
     for name in &tests {
         let harness = harness()?;
         let began = Instant::now();
-        let failure = harness.run(name).err();
+        let failure = cirrus_stack::run(|| harness.run(name)).err();
         finished(harness.report(name, began.elapsed(), failure));
     }
     Ok(tests.len())

@@ -4,11 +4,13 @@
 
 use bytes::Bytes;
 use cirrus_proto::routing::{key_of_user, routing_key};
+use cirrus_proto::{Failure, Reason};
 use cirrus_redis::number::format_double;
-use cirrus_redis::{Context, Error, Kind, Reply, fail, table};
+use cirrus_redis::{Context, Error, Kind, Reply, TimeLimit, fail, table};
 use mlua::{IntoLua as _, Lua, Value};
 
 use super::{Access, Answer, MANY, Operation, Raised, one};
+use crate::vm::budget::CpuBudget;
 use crate::vm::unprotected::unprotected;
 
 pub(super) const OPERATIONS: &[Operation] =
@@ -24,7 +26,7 @@ fn call(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
 
 fn run(access: &mut Access<'_, '_>, arguments: &[Value]) -> cirrus_redis::Result<Reply> {
     access.fault.clone().map_or(Ok(()), Err)?;
-    let mut cx = Context::new(access.transaction, access.scope, access.memory_bytes);
+    let mut cx = Context::new(access.transaction, access.scope, access.memory_bytes).with_time_limit(access.budget);
     let words = redis_command(&cx, arguments)?;
     let spec = table::find(&words)?;
     if spec.kind > Kind::Read {
@@ -35,6 +37,15 @@ fn run(access: &mut Access<'_, '_>, arguments: &[Value]) -> cirrus_redis::Result
         }
     }
     cx.call(spec, &words)
+}
+
+impl TimeLimit for CpuBudget {
+    fn check(&self, _work: usize) -> Result<(), Failure> {
+        if self.is_exhausted() {
+            return Err(Failure::new(Reason::CallTimeout, "out of CPU time"));
+        }
+        Ok(())
+    }
 }
 
 /// Converts the arguments of `redis.call`. Numbers keep all their digits.

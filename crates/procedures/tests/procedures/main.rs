@@ -4,6 +4,7 @@
 
 mod crypto;
 mod declared;
+mod generated;
 mod hostile;
 mod isolation;
 mod json;

@@ -44,6 +44,7 @@ fn combine(
     let mut found = BTreeMap::new();
     for (source, weight) in listed {
         'members: for (member, score) in source.all(cx)? {
+            cx.check_time(member.len())?;
             let mut score = or_zero(decode_score(&score) * weight);
             for (other, weight) in searched {
                 match (other.score(cx, &member)?, operator) {
@@ -132,7 +133,7 @@ fn query(
         }
     }
     let mut found = combine(cx, sources, operator, aggregate)?;
-    found.sort_by(|one, other| one.1.total_cmp(&other.1));
+    cx.sort_by(&mut found, |one, other| one.1.total_cmp(&other.1))?;
     Ok((found, with_scores))
 }
 

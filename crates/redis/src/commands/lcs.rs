@@ -22,7 +22,7 @@ pub(crate) fn lcs(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     }
     ensure(!(only_length && with_indexes), "If you want both the length and indexes, please just use IDX.")?;
     cx.spend((one.value.len() + 1) * (other.value.len() + 1) * 8)?;
-    let common = common_positions(&one.value, &other.value);
+    let common = common_positions(cx, &one.value, &other.value)?;
     if !with_indexes {
         return Ok(if only_length {
             common.len().into()
@@ -40,10 +40,11 @@ pub(crate) fn lcs(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 }
 
 /// Returns where the subsequence's bytes are in both strings, from the last to the first.
-fn common_positions(one: &[u8], other: &[u8]) -> Vec<(usize, usize)> {
+fn common_positions(cx: &Context<'_, '_>, one: &[u8], other: &[u8]) -> Result<Vec<(usize, usize)>> {
     let width = other.len() + 1;
     let mut lengths = vec![0u32; (one.len() + 1) * width];
     for (row, byte) in one.iter().enumerate() {
+        cx.check_time(width)?;
         for (at, other_byte) in (row * width..).zip(other) {
             lengths[at + width + 1] =
                 if byte == other_byte { lengths[at] + 1 } else { lengths[at + 1].max(lengths[at + width]) };
@@ -60,5 +61,5 @@ fn common_positions(one: &[u8], other: &[u8]) -> Vec<(usize, usize)> {
             column -= 1;
         }
     }
-    common
+    Ok(common)
 }

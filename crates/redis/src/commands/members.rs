@@ -172,7 +172,7 @@ impl Members {
         found.sort_by_cached_key(|(_, stored)| varint(stored, &mut 0));
         let mut found = Vec::from_iter(found.into_iter().map(member_and_value));
         match self.0.value_type() {
-            ValueType::Zset => found.sort_by(|one, other| (&one.1, &one.0).cmp(&(&other.1, &other.0))),
+            ValueType::Zset => cx.sort_by(&mut found, |one, other| (&one.1, &one.0).cmp(&(&other.1, &other.0)))?,
             ValueType::Set
                 if found.len() <= SORTED_INTEGERS_MAX
                     && found.iter().all(|(member, _)| parse_integer(member).is_some()) =>

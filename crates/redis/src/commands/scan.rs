@@ -9,7 +9,7 @@ use cirrus_proto::v1::ValueType;
 
 use super::members::{self, Members};
 use crate::arguments::{Words, flush_mode, integer, is, shown};
-use crate::context::KEY_WORK;
+use crate::context::{KEY_WORK, reading_work};
 use crate::error::ensure;
 use crate::{Context, Error, Reply, Result, names, pattern};
 
@@ -62,7 +62,8 @@ impl<'a> ScanOptions<'a> {
 }
 
 fn matches(cx: &Context<'_, '_>, pattern: &[u8], text: &[u8]) -> Result<bool> {
-    cx.spend(2 * pattern::cost(pattern, text)).map(|()| pattern::matches(pattern, text))
+    cx.spend(2 * pattern::cost(pattern, text))?;
+    pattern::try_matches(pattern, text, |steps| cx.check_time(steps))
 }
 
 /// Looks at stored keys with a prefix, from `start` on, until `is_enough` holds for their number and bytes. Returns those that are wanted,
@@ -85,7 +86,7 @@ fn walk(
             next = Some(Bytes::copy_from_slice(stored_key));
             return ControlFlow::Break(());
         }
-        let (key, size) = (&stored_key[cx.prefix.len()..], value.as_ref().map_or(0, |value| value.value.len() / 16));
+        let (key, size) = (&stored_key[cx.prefix.len()..], value.as_ref().map_or(0, |value| reading_work(value) / 16));
         (seen, bytes) = (seen + usize::from(value.is_some()), bytes + stored_key.len() + size);
         outcome = cx.spend(2 * KEY_WORK + key.len() + 4 * size).and_then(|()| matches(cx, options.pattern, key));
         if matches!(outcome, Ok(true))

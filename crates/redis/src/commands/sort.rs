@@ -41,7 +41,7 @@ fn sorted(cx: &Context<'_, '_>, elements: Vec<Bytes>, by: &[u8], is_text: bool) 
         cx.spend(crate::context::KEY_WORK)?;
         keyed.push(((super::members::encode_score(number), text), element));
     }
-    keyed.sort_by(|one, other| one.0.cmp(&other.0));
+    cx.sort_by(&mut keyed, |one, other| one.0.cmp(&other.0))?;
     Ok(keyed.into_iter().map(|(_, element)| element).collect())
 }
 

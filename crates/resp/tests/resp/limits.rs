@@ -39,6 +39,15 @@ async fn a_small_command_cannot_ask_for_unbounded_work() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_flush_deletes_more_than_one_command_may_handle() -> Result<()> {
+    let mut client = connect(&Node::new());
+    for number in 0..220 {
+        client.expect(&format!("SETRANGE k{number} 1048000 x"), "1048001").await?;
+    }
+    client.expect("FLUSHDB\nDBSIZE", "0").await
+}
+
+#[tokio::test]
 async fn a_pipeline_may_be_sent_whole_before_any_reply_is_read() -> Result<()> {
     let value = "x".repeat(1000);
     connect(&Node::new()).expect(&format!("GETSET k {value}\n").repeat(5000), &value).await

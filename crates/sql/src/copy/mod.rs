@@ -29,7 +29,7 @@ use crate::limits::memory::Allowance;
 use crate::request::Request;
 use crate::schema::{Schema, alteration, failure};
 use crate::sqlite::authorizer::{Authorizer, Mode};
-use crate::sqlite::connection::{self, Purpose};
+use crate::sqlite::connection::{self, OwnedConnection, Purpose};
 use crate::sqlite::errors;
 use crate::sqlite::file::File;
 use crate::sqlite::running::{Committed, Running, run};
@@ -39,7 +39,7 @@ use crate::storage::keys::page_prefix;
 use crate::storage::stored::{live_entry, new_entry, size_bytes};
 use crate::text::{StatementKind, is_blank};
 
-/// A private copy of a database. Its methods block, and its limits on writes grow with its size ([`SqlLimits::scaled_to`]).
+/// A private copy of a database. Its methods block, and its limits grow with its size ([`SqlLimits::scaled_to`]).
 pub struct PrivateCopy {
     snapshot: Arc<dyn View + Send + Sync>,
     id: DatabaseId,
@@ -49,7 +49,7 @@ pub struct PrivateCopy {
     entry: StoredDatabase,
     file: File,
     /// Opened by the first statement.
-    connection: Option<Connection>,
+    connection: Option<OwnedConnection>,
     /// Memory that SQLite holds, in bytes.
     held_bytes: i64,
     state: ConnectionState,
@@ -173,7 +173,8 @@ impl PrivateCopy {
     pub fn run(&mut self, statement: &Statement, read_only: bool) -> Result<ResultSet, Failure> {
         Request::new(&self.id, std::slice::from_ref(statement)).check(&self.limits)?;
         let (kind, was_open) = (StatementKind::of(&statement.sql), self.in_transaction());
-        let limits = if read_only { self.limits } else { self.limits.scaled_to(self.size_bytes()) };
+        let scaled = self.limits.scaled_to(self.size_bytes());
+        let limits = if read_only { SqlLimits { cpu_ms: scaled.cpu_ms, ..self.limits } } else { scaled };
         let outcome = self.with_connection(&limits, |connection, running, state, limits| {
             let session = Session::new(connection, running, limits);
             let outcome = match kind {
@@ -274,7 +275,8 @@ impl PrivateCopy {
                 .take()
                 .map_or_else(open, Ok)
                 .map_err(|error| errors::failure(&error, &running, limits))?;
-            work(self.connection.insert(connection), &running, &mut self.state, limits)
+            let connection = self.connection.insert(connection);
+            work(connection, &running, &mut self.state, limits)
         };
         let outcome = catch_unwind(AssertUnwindSafe(|| run(&running, connected)))
             .unwrap_or_else(|_| Err(Failure::internal("the request hit a fault in the SQL runtime")));

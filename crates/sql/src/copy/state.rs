@@ -10,12 +10,12 @@ use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::{Connection, TEMP_DB};
 
 use crate::sqlite::authorizer::{CONNECTION_PRAGMAS, Noticed};
-use crate::sqlite::connection::set_last_insert_rowid;
+use crate::sqlite::connection::{OwnedConnection, set_last_insert_rowid};
 use crate::sqlite::session::Session;
 
 /// A connection's temporary tables, views and triggers, between two transactions.
 pub struct TemporaryTables {
-    pub(super) connection: Connection,
+    pub(super) connection: OwnedConnection,
     /// The memory that they take, in bytes.
     pub held_bytes: usize,
 }

@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
 
+use super::depth;
+
 /// Number of operations between two callbacks from SQLite. Each may process a megabyte, in a few milliseconds.
 pub(crate) const OPERATIONS_BETWEEN_CHECKS: i32 = 50;
 
@@ -25,6 +27,8 @@ const WALL_FACTOR: u32 = 10;
 pub(crate) enum Stop {
     Time,
     Killed,
+    /// SQLite has used too much stack.
+    Depth,
     /// The request's time slice has ended.
     Yielded,
 }
@@ -107,6 +111,8 @@ impl<'a> Budget<'a> {
             let now = Instant::now();
             if self.killed.load(Relaxed) {
                 self.stopped.set(Some(Stop::Killed));
+            } else if depth::is_exceeded() {
+                self.stopped.set(Some(Stop::Depth));
             } else if now >= self.check_at.get() && self.check() {
                 self.stopped.set(Some(Stop::Time));
             } else if self.yields_at.is_some_and(|at| now >= at) {

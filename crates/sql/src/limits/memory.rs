@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi;
 
+use crate::limits::depth;
 use crate::sqlite::running::must_stop;
 
 /// An allocation of this size, and every so many smaller ones, fails if the request must end. This stops work that SQLite does without
@@ -139,7 +140,8 @@ fn inner() -> &'static Inner {
 fn allows(bytes: c_int) -> bool {
     let (limit, count) = (LIMIT.get(), ALLOCATIONS.get().wrapping_add(1));
     ALLOCATIONS.set(count);
-    let is_checked = limit != i64::MAX && (bytes >= CHECKED_BYTES || count.is_multiple_of(ALLOCATIONS_BETWEEN_CHECKS));
+    let is_due = bytes >= CHECKED_BYTES || count.is_multiple_of(ALLOCATIONS_BETWEEN_CHECKS) || depth::is_exceeded();
+    let is_checked = is_due && limit != i64::MAX;
     NET.get().saturating_add(i64::from(bytes)) <= limit && !(is_checked && must_stop())
 }
 

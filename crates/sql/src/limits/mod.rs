@@ -1,5 +1,6 @@
-//! Limits and counts the processor time and the memory of a request.
+//! Limits and counts the processor time, the memory and the stack of a request.
 
 pub(crate) mod budget;
+pub(crate) mod depth;
 pub(crate) mod memory;
 pub(crate) mod spent;

@@ -1,6 +1,7 @@
 //! Opens a database in SQLite.
 
 use std::ffi::c_int;
+use std::ops::{Deref, DerefMut};
 
 use cirrus_proto::limits::SqlLimits;
 use rusqlite::config::DbConfig;
@@ -43,12 +44,42 @@ pub(crate) enum Purpose {
     Import,
 }
 
+/// A connection that may outlive its request. Wherever it is dropped, it is closed on the large stack, since SQLite frees its schema and
+/// its statements recursively.
+pub(crate) struct OwnedConnection(Option<Connection>);
+
+impl From<Connection> for OwnedConnection {
+    fn from(connection: Connection) -> Self {
+        OwnedConnection(Some(connection))
+    }
+}
+
+impl Deref for OwnedConnection {
+    type Target = Connection;
+
+    fn deref(&self) -> &Connection {
+        self.0.as_ref().expect("it is open until it is dropped")
+    }
+}
+
+impl DerefMut for OwnedConnection {
+    fn deref_mut(&mut self) -> &mut Connection {
+        self.0.as_mut().expect("it is open until it is dropped")
+    }
+}
+
+impl Drop for OwnedConnection {
+    fn drop(&mut self) {
+        cirrus_stack::run(|| self.0 = None);
+    }
+}
+
 /// Opens the running request's file. `page_bytes` is the size of its pages if it is new.
-pub(crate) fn open(page_bytes: usize, purpose: Purpose, limits: &SqlLimits) -> Result<Connection> {
+pub(crate) fn open(page_bytes: usize, purpose: Purpose, limits: &SqlLimits) -> Result<OwnedConnection> {
     // Only one thread at a time uses a connection, so SQLite need not lock it.
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags_and_vfs("database", flags, vfs::NAME)?;
-    configure(connection, page_bytes, purpose, limits)
+    configure(connection, page_bytes, purpose, limits).map(OwnedConnection::from)
 }
 
 /// Opens an empty database in memory, with the same limits.

@@ -5,6 +5,7 @@ use cirrus_proto::{Failure, Reason};
 use rusqlite::{Error, ffi};
 
 use crate::limits::budget::Stop;
+use crate::limits::depth::STACK_BYTES_MAX;
 use crate::sqlite::running::Running;
 
 /// Name of the metadata field that contains SQLite's primary result code.
@@ -25,6 +26,11 @@ pub(crate) fn failure(error: &Error, running: &Running<'_>, limits: &SqlLimits) 
             let limit_ms = running.budget.limit().as_millis();
             Failure::new(Reason::SqlTimeout, format!("the statements used more than {limit_ms} ms of CPU time"))
                 .with("limit", limit_ms)
+        }
+        Some(Stop::Depth) => {
+            let problem =
+                format!("the statement is nested too deeply: it used more than {STACK_BYTES_MAX} bytes of stack");
+            Failure::new(Reason::SqlMemory, problem).with("field", "stack").with("limit", STACK_BYTES_MAX)
         }
         Some(Stop::Killed) => Failure::new(Reason::SqlKilled, "the request was killed"),
         Some(Stop::Yielded) => yielded(),

@@ -88,9 +88,9 @@ impl Reads for Nothing {
 
 scoped_tls_hkt::scoped_thread_local!(static RUNNING: for<'a> &'a Running<'a>);
 
-/// Runs `work`. Until it returns, SQLite's callbacks have access to the request.
+/// Runs `work` on the large stack. Until it returns, SQLite's callbacks have access to the request.
 pub(crate) fn run<R>(running: &Running<'_>, work: impl FnOnce() -> R) -> R {
-    RUNNING.set(running, work)
+    cirrus_stack::run(|| RUNNING.set(running, work))
 }
 
 /// Calls `question` with the request that is running on this thread. Returns `None` if there is none, for example while a connection is

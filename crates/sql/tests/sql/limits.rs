@@ -383,3 +383,21 @@ fn deep_expressions_fit_a_small_stack() {
     });
     worker.unwrap().join().unwrap();
 }
+
+#[test]
+fn a_read_gets_time_by_the_size_of_its_database_unless_the_shard_waits_for_it() {
+    let mut shard = shard(AMPLE);
+    for _ in 0..6 {
+        shard.sql(&book(), "INSERT INTO t(v) VALUES (randomblob(900000))").unwrap();
+    }
+    shard.databases = cirrus_sql::Databases::new(SqlLimits { cpu_ms: 10, ..AMPLE }).unwrap();
+    let endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n";
+
+    let alone = shard.query(&book(), endless).unwrap_err();
+    assert_eq!(alone.message, "the statements used more than 20 ms of CPU time");
+
+    let statements = [Statement::new(endless)];
+    let within =
+        shard.commit(|databases, transaction| databases.query_within(transaction, Request::new(&book(), &statements)));
+    assert_eq!(within.unwrap_err().message, "the statements used more than 10 ms of CPU time");
+}

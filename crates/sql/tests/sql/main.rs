@@ -6,6 +6,7 @@ mod basics;
 mod bounded;
 mod copies;
 mod functions;
+mod generated;
 mod hostile;
 mod json_rpc;
 mod limits;

@@ -16,6 +16,10 @@ pub(super) const MIGRATION_COMMENT: &str = "/* last migration:";
 
 /// Writes the statements that recreate the database that `file` contains.
 pub(super) fn dump(file: &[u8], migration: u64, out: &mut dyn Write) -> Result<()> {
+    cirrus_stack::run(|| write_statements(file, migration, out))
+}
+
+fn write_statements(file: &[u8], migration: u64, out: &mut dyn Write) -> Result<()> {
     // SQLite's shell recognises a dump by exactly these two lines, and only then lets it write to the schema.
     writeln!(out, "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;")?;
     if !file.is_empty() {

@@ -1,8 +1,10 @@
-//! Parses the output of Luau's compiler as far as lint needs it: instructions, constants, lines and local variables.
+//! Parses the output of Luau's compiler as far as safepoints and lint need it: instructions, constants, lines and local variables.
 //!
 //! The layout is that of `BytecodeBuilder.cpp` and `Bytecode.h` in Luau. It is not stable, but this bytecode was compiled by the same
 //! process a moment ago. An unknown version of the layout is refused; a test compiles all of Luau's syntax, and fails if an update of Luau
 //! introduces a new version.
+
+use std::ops::Range;
 
 /// The supported versions of the bytecode.
 const VERSIONS: std::ops::RangeInclusive<u8> = 6..=9;
@@ -12,27 +14,32 @@ const TYPE_VERSIONS: std::ops::RangeInclusive<u8> = 1..=3;
 
 /// The error for bytes that are not bytecode of a known version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Unreadable;
+pub struct Unreadable;
 
 /// A compiled source.
-pub(super) struct Chunk<'a> {
+pub struct Chunk<'a> {
     /// The source's functions, each after the functions that it contains. The last one is the source's top level.
-    pub(super) functions: Vec<Function<'a>>,
+    pub functions: Vec<Function<'a>>,
 }
 
 /// A function of a compiled source.
-pub(super) struct Function<'a> {
-    pub(super) parameters: u8,
+pub struct Function<'a> {
+    /// The number of its named parameters.
+    pub parameters: u8,
     /// The instructions. Some take more than one word.
-    pub(super) code: Vec<u32>,
+    pub code: Vec<u32>,
     constants: Vec<Constant<'a>>,
     /// The functions that it contains, as indexes into the chunk's `functions`.
-    pub(super) children: Vec<usize>,
+    pub children: Vec<usize>,
     /// The line of each word of the code, counted from 1; empty if unknown.
     lines: Vec<u32>,
     first_line: u32,
     /// The local variables, sorted by where they begin.
-    pub(super) locals: Vec<Local<'a>>,
+    pub locals: Vec<Local<'a>>,
+    /// Where the bytecode has the instructions, with their count.
+    pub(super) code_bytes: Range<usize>,
+    /// Where it has the lines, with the flag that says whether there are any.
+    pub(super) line_bytes: Range<usize>,
 }
 
 /// A constant of a function.
@@ -45,21 +52,25 @@ enum Constant<'a> {
 }
 
 /// A local variable or a parameter, with the part of the code in which it exists.
-pub(super) struct Local<'a> {
-    pub(super) name: &'a [u8],
-    pub(super) register: u8,
-    pub(super) start: usize,
-    pub(super) end: usize,
+pub struct Local<'a> {
+    /// Its name.
+    pub name: &'a [u8],
+    /// The register that holds it.
+    pub register: u8,
+    /// The first word of that part.
+    pub start: usize,
+    /// The first word after it.
+    pub end: usize,
 }
 
 impl<'a> Function<'a> {
     /// Returns the line of the word at `place`.
-    pub(super) fn line(&self, place: usize) -> u32 {
+    pub fn line(&self, place: usize) -> u32 {
         self.lines.get(place).copied().unwrap_or(self.first_line)
     }
 
     /// Returns the constant with this index, which must be a string.
-    pub(super) fn text(&self, index: u32) -> Result<&'a [u8], Unreadable> {
+    pub fn text(&self, index: u32) -> Result<&'a [u8], Unreadable> {
         match self.constants.get(index as usize) {
             Some(Constant::Text(text)) => Ok(text),
             _ => Err(Unreadable),
@@ -67,7 +78,7 @@ impl<'a> Function<'a> {
     }
 
     /// Returns the constant with this index, if it is a function.
-    pub(super) fn shared_function(&self, index: u32) -> Option<usize> {
+    pub fn shared_function(&self, index: u32) -> Option<usize> {
         match self.constants.get(index as usize) {
             Some(Constant::Function(function)) => Some(*function),
             _ => None,
@@ -77,8 +88,8 @@ impl<'a> Function<'a> {
 
 impl<'a> Chunk<'a> {
     /// Reads bytecode.
-    pub(super) fn read(bytecode: &'a [u8]) -> Result<Self, Unreadable> {
-        let mut reader = Reader { rest: bytecode };
+    pub fn read(bytecode: &'a [u8]) -> Result<Self, Unreadable> {
+        let mut reader = Reader { rest: bytecode, total_bytes: bytecode.len() };
         if !VERSIONS.contains(&reader.byte()?) || !TYPE_VERSIONS.contains(&reader.byte()?) {
             return Err(Unreadable);
         }
@@ -116,9 +127,11 @@ fn read_function<'a>(reader: &mut Reader<'a>, strings: &[&'a [u8]]) -> Result<Fu
     let types = reader.count()?;
     reader.bytes(types)?;
 
+    let code_start = reader.position();
     let count = reader.count()?;
     let code = reader.bytes(count.checked_mul(4).ok_or(Unreadable)?)?.chunks_exact(4);
     let code: Vec<u32> = code.map(|word| u32::from_le_bytes([word[0], word[1], word[2], word[3]])).collect();
+    let code_bytes = code_start..reader.position();
 
     let count = reader.count()?;
     let mut constants = Vec::with_capacity(count);
@@ -132,10 +145,12 @@ fn read_function<'a>(reader: &mut Reader<'a>, strings: &[&'a [u8]]) -> Result<Fu
     }
     let first_line = reader.number()? as u32;
     let _name = reader.number()?;
+    let lines_start = reader.position();
     let lines = match reader.byte()? {
         0 => Vec::new(),
         _ => read_lines(reader, code.len())?,
     };
+    let line_bytes = lines_start..reader.position();
     let mut locals = Vec::new();
     if reader.byte()? != 0 {
         for _ in 0..reader.count()? {
@@ -148,7 +163,7 @@ fn read_function<'a>(reader: &mut Reader<'a>, strings: &[&'a [u8]]) -> Result<Fu
         }
     }
     locals.sort_by_key(|local| local.start);
-    Ok(Function { parameters, code, constants, children, lines, first_line, locals })
+    Ok(Function { parameters, code, constants, children, lines, first_line, locals, code_bytes, line_bytes })
 }
 
 fn read_constant<'a>(
@@ -219,9 +234,14 @@ fn read_lines(reader: &mut Reader<'_>, count: usize) -> Result<Vec<u32>, Unreada
 
 struct Reader<'a> {
     rest: &'a [u8],
+    total_bytes: usize,
 }
 
 impl<'a> Reader<'a> {
+    fn position(&self) -> usize {
+        self.total_bytes - self.rest.len()
+    }
+
     fn byte(&mut self) -> Result<u8, Unreadable> {
         let (&first, rest) = self.rest.split_first().ok_or(Unreadable)?;
         self.rest = rest;

@@ -1,18 +1,32 @@
 //! Compiles users' sources, in time and memory proportional to a source's length.
 //!
-//! Luau's compiler cannot be interrupted, and a short source can keep it busy for seconds or fill the node's memory in two ways:
+//! Luau's compiler cannot be interrupted, and a short source can keep it busy for seconds or fill the node's memory in three ways:
 //! - At optimisation level 2 it inlines functions, five levels deep. Cirrus never requests that level for users' sources, but a source can:
 //!   with a comment like `--!optimize 2`, which this module disables, or with the attribute `@native`, which it refuses.
 //! - From level 1 on it joins constants (`"a" .. "b"`) during compilation, into strings of up to 4 KiB. A source with more than
 //!   [`JOINS_MAX`] joins is compiled at level 0, so that the strings are joined at run time, within a call's limits.
+//! - From level 1 on it also hashes a constant string again at each use. Beyond [`HASHED_BYTES_MAX`], a source is compiled at level 0, too.
+//!
+//! ```text
+//! source ─► shape.rs ─► Luau's compiler, on the large stack ─► chunk.rs ─► safepoints.rs ─► bytecode
+//! ```
+
+pub(crate) mod chunk;
+mod safepoints;
+mod shape;
 
 use memchr::memmem;
 use mlua::chunk::Compiler;
+
+pub use self::safepoints::Safepoints;
+use self::shape::{DEPTH_MAX, TooDeep};
 
 /// Maximum number of places in a source that may join strings during compilation. In total, they produce at most 4 MiB.
 const JOINS_MAX: usize = 1024;
 /// Constants in strings with embedded expressions are joined whatever their size. They may produce this much at most.
 const EMBEDDED_BYTES_MAX: usize = 16 << 20;
+/// Maximum length of a source's longest string, times the number of words that might name it.
+const HASHED_BYTES_MAX: usize = 256 << 20;
 
 /// Luau obeys comments such as `--!optimize 2` only before the first statement. Inserting this empty statement before the source's first
 /// line therefore disables them. It compiles to nothing.
@@ -23,28 +37,38 @@ const NO_DIRECTIVES: &[u8] = b"do end ";
 pub struct Levels {
     /// The optimisation level, 0 or 1.
     pub optimization: u8,
-    /// The debug level. 1 preserves line numbers and the names of functions.
-    pub debug: u8,
+    /// How often the code checks its time.
+    pub safepoints: Safepoints,
 }
 
 /// Compiles a source to Luau's bytecode. Fails with a syntax error if Luau or this module refuses the source.
 pub fn bytecode(source: &[u8], levels: Levels) -> mlua::Result<Vec<u8>> {
     if let Some(place) = native_attribute(source) {
-        let line = 1 + memchr::memchr_iter(b'\n', &source[..place]).count();
-        let message = format!("{line}: @native is not supported, nor are strings and comments that contain it");
-        return Err(mlua::Error::SyntaxError { message, incomplete_input: false });
+        return Err(refusal(source, place, "@native is not supported, nor are strings and comments that contain it"));
     }
-    let optimization =
-        if joins(source) > JOINS_MAX || embedded_bytes(source) > EMBEDDED_BYTES_MAX { 0 } else { levels.optimization };
-    // Omit type information, since only native code would use it.
-    let compiler =
-        Compiler::new().set_optimization_level(optimization).set_debug_level(levels.debug).set_type_info_level(0);
+    let shape = shape::measure(source).map_err(|TooDeep { position }| {
+        refusal(source, position, &format!("the expression is more than {DEPTH_MAX} operations deep"))
+    })?;
+
+    let is_slow_to_optimize = joins(source) > JOINS_MAX
+        || embedded_bytes(source) > EMBEDDED_BYTES_MAX
+        || shape.longest_string_bytes * shape.words > HASHED_BYTES_MAX;
+    let optimization = if is_slow_to_optimize { 0 } else { levels.optimization };
+    // Omit type information, since only native code would use it. Debug level 1 preserves the lines and names that errors contain.
+    let compiler = Compiler::new().set_optimization_level(optimization).set_debug_level(1).set_type_info_level(0);
     // A direct call of the built-in function would bypass its replacement in the prelude.
     let compiler = compiler.set_disabled_builtins(["tonumber"]);
-    match has_directives(source) {
+    let compiled = cirrus_stack::run(|| match has_directives(source) {
         true => compiler.compile([NO_DIRECTIVES, source].concat()),
         false => compiler.compile(source),
-    }
+    })?;
+
+    safepoints::insert(&compiled, levels.safepoints)
+}
+
+fn refusal(source: &[u8], place: usize, problem: &str) -> mlua::Error {
+    let line = 1 + memchr::memchr_iter(b'\n', &source[..place]).count();
+    mlua::Error::SyntaxError { message: format!("{line}: {problem}"), incomplete_input: false }
 }
 
 fn has_directives(source: &[u8]) -> bool {
@@ -77,7 +101,7 @@ mod tests {
 
     use super::*;
 
-    const LEVELS: Levels = Levels { optimization: 1, debug: 1 };
+    const LEVELS: Levels = Levels { optimization: 1, safepoints: Safepoints::Sparse };
 
     fn filled(mut source: String, piece: impl Fn(usize) -> String) -> String {
         for piece in (0..20_000).map(piece) {

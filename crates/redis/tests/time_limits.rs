@@ -1,0 +1,70 @@
+//! Commands stop when their time is up, whatever they are doing.
+
+#![allow(clippy::unwrap_used)]
+
+use std::cell::Cell;
+
+use bytes::Bytes;
+use cirrus_engine::{AnyKey, MemoryView, ShardHead, Transaction};
+use cirrus_proto::limits::Limits;
+use cirrus_proto::{Failure, Reason};
+use cirrus_redis::{Context, Reply, Result, TimeLimit, table};
+
+/// A clock that advances only when it is asked.
+struct ChecksLeft(Cell<usize>);
+
+impl TimeLimit for ChecksLeft {
+    fn check(&self, _work: usize) -> std::result::Result<(), Failure> {
+        let left = self.0.get().checked_sub(1).ok_or_else(|| Failure::new(Reason::CallTimeout, "the time is up"))?;
+        self.0.set(left);
+        Ok(())
+    }
+}
+
+fn call(context: &mut Context<'_, '_>, command: &str) -> Result<Reply> {
+    let words: Vec<Bytes> = command.split(' ').map(|word| word.to_owned().into()).collect();
+    context.call(table::find(&words)?, &words)
+}
+
+fn after(commands: &[String], test: impl FnOnce(&mut Transaction<'_>)) {
+    let mut view = MemoryView::new();
+    let mut head = ShardHead::default();
+    for command in commands {
+        let mut transaction = Transaction::new(&view, head, &Limits::DEFAULT);
+        call(&mut Context::new(&mut transaction, &AnyKey, usize::MAX), command).unwrap();
+        let (effects, next_head) = transaction.finish();
+        view.apply(&effects);
+        head = next_head;
+    }
+    test(&mut Transaction::new(&view, head, &Limits::DEFAULT));
+}
+
+#[test]
+fn long_work_on_one_value_is_stopped() {
+    let text = "a".repeat(5000);
+    after(&[format!("SET text {text}"), format!("SADD set {text}")], |transaction| {
+        for command in ["LCS text text".to_owned(), format!("SSCAN set 0 MATCH *{}b", &text[..2000])] {
+            let limit = ChecksLeft(Cell::new(100));
+            let mut context = Context::new(transaction, &AnyKey, usize::MAX).with_time_limit(&limit);
+            assert!(call(&mut context, &command).unwrap_err().into_text().ends_with("the time is up"));
+        }
+    });
+}
+
+#[test]
+fn a_lookup_counts_the_root_of_its_collection() {
+    let groups = ["a", "b", "c"].map(|last| format!("XGROUP CREATE x {}{last} 0 MKSTREAM", "g".repeat(400_000)));
+    after(&groups, |transaction| {
+        let error = call(&mut Context::new(transaction, &AnyKey, 50_000), "EXISTS x").unwrap_err();
+        assert!(error.into_text().starts_with("ERR RESULT_TOO_LARGE"));
+    });
+}
+
+#[test]
+fn a_sort_in_several_runs_orders_all_elements() {
+    let shuffled: String = (0..1500).map(|number| format!(" {}", number * 7 % 1500)).collect();
+    after(&[format!("RPUSH list{shuffled}")], |transaction| {
+        let sorted = call(&mut Context::new(transaction, &AnyKey, usize::MAX), "SORT list").unwrap();
+        assert_eq!(sorted, Reply::array((0..1500).map(|number| Bytes::from(number.to_string()))));
+    });
+}
