@@ -1,8 +1,11 @@
 //! Runs generated SQL that is deep, wide or both, on a thread whose own stack is far too small for it.
 
+use std::time::Duration;
+
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::{Cell, Schema, Statement};
+use nix::time::{ClockId, clock_gettime};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -126,4 +129,20 @@ fn generated_sql_runs_or_meets_a_limit() {
             }
         }
     });
+}
+
+/// Flattening these takes a moment. Generating their code and choosing their index took many seconds, without a look at the clock.
+#[test]
+fn compiling_a_flattened_expression_is_stopped() {
+    let cpu_time = || Duration::from(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap());
+    for template in ["~@", "@ COLLATE rtrim"] {
+        let mut chain = chain(Link::TableExpression, 45, &nested(template, 900, "x"), "@");
+        chain.ddl += "; CREATE INDEX on_expression ON t0(~~x)";
+        chain.statement += " WHERE x";
+
+        let began = cpu_time();
+        let failure = run(&mut Shard::with_limits(SqlLimits { cpu_ms: 500, ..AMPLE }), &chain).unwrap_err();
+        assert!(matches!(failure.reason, Reason::SqlTimeout | Reason::SqlMemory), "{template}: {failure}");
+        assert!(cpu_time() - began < Duration::from_secs(3), "{template}");
+    }
 }
