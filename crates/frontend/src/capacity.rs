@@ -1,6 +1,7 @@
 //! All kinds of work of which a node runs only so many at a time.
 
-use crate::admission::Admission;
+use cirrus_limiter::Limiter;
+
 use crate::settings::Settings;
 
 /// Each read of the past may hold hundreds of megabytes in memory.
@@ -13,56 +14,59 @@ const AUDIT_SUBSCRIBERS_MAX: usize = 16;
 const READS_OF_METRICS_MAX: usize = 16;
 
 pub(crate) struct Capacity {
-    pub(crate) requests: Admission,
-    pub(crate) scans: Admission,
-    pub(crate) watchers: Admission,
-    pub(crate) pipelines: Admission,
-    pub(crate) imports: Admission,
-    pub(crate) exports: Admission,
-    pub(crate) query_streams: Admission,
-    pub(crate) migrations: Admission,
-    pub(crate) fleet_queries: Admission,
-    pub(crate) past: Admission,
-    pub(crate) restores: Admission,
-    pub(crate) verifications: Admission,
-    pub(crate) library_tests: Admission,
-    pub(crate) log_subscribers: Admission,
-    pub(crate) audit_subscribers: Admission,
-    pub(crate) metrics: Admission,
+    pub(crate) requests: Limiter,
+    pub(crate) scans: Limiter,
+    pub(crate) watchers: Limiter,
+    pub(crate) pipelines: Limiter,
+    pub(crate) imports: Limiter,
+    pub(crate) exports: Limiter,
+    pub(crate) query_streams: Limiter,
+    pub(crate) migrations: Limiter,
+    pub(crate) fleet_queries: Limiter,
+    pub(crate) past: Limiter,
+    pub(crate) restores: Limiter,
+    pub(crate) verifications: Limiter,
+    pub(crate) library_tests: Limiter,
+    pub(crate) log_subscribers: Limiter,
+    pub(crate) audit_subscribers: Limiter,
+    pub(crate) metrics: Limiter,
     /// Counts kibibytes.
-    pub(crate) converted_answers: Admission,
+    pub(crate) converted_answers: Limiter,
     /// Counts kibibytes.
-    pub(crate) live_results: Admission,
+    pub(crate) live_results: Limiter,
 }
 
 impl Capacity {
     pub(crate) fn new(settings: &Settings) -> Capacity {
         Capacity {
-            requests: Admission::new("requests", settings.requests),
-            scans: Admission::new("scans", settings.scans),
-            watchers: Admission::new("watchers", settings.watchers),
-            pipelines: Admission::new("pipelines", settings.pipelines),
-            imports: Admission::new("imports", settings.imports),
-            exports: Admission::new("exports", settings.exports),
-            query_streams: Admission::new("query streams", settings.query_streams),
-            migrations: Admission::new("migrations", MIGRATIONS_MAX),
-            fleet_queries: Admission::new("queries over all users", FLEET_QUERIES_MAX),
-            past: Admission::new("reads of the past", READS_OF_THE_PAST_MAX),
-            restores: Admission::new("restores", 1),
+            requests: Limiter::with_metric("requests", settings.requests),
+            scans: Limiter::with_metric("scans", settings.scans),
+            watchers: Limiter::with_metric("watchers", settings.watchers),
+            pipelines: Limiter::with_metric("pipelines", settings.pipelines),
+            imports: Limiter::with_metric("imports", settings.imports),
+            exports: Limiter::with_metric("exports", settings.exports),
+            query_streams: Limiter::with_metric("query streams", settings.query_streams),
+            migrations: Limiter::with_metric("migrations", MIGRATIONS_MAX),
+            fleet_queries: Limiter::with_metric("queries over all users", FLEET_QUERIES_MAX),
+            past: Limiter::with_metric("reads of the past", READS_OF_THE_PAST_MAX),
+            restores: Limiter::with_metric("restores", 1),
             // More would not be faster, because a node hashes only one replica at a time.
-            verifications: Admission::new("verifications", 1),
-            library_tests: Admission::new("test runs", 1),
-            log_subscribers: Admission::new("log followers", settings.log_subscribers),
-            audit_subscribers: Admission::new("audit followers", AUDIT_SUBSCRIBERS_MAX),
-            metrics: Admission::new("reads of metrics", READS_OF_METRICS_MAX),
-            converted_answers: Admission::new("KiB of converted answers", settings.answer_bytes.div_ceil(1024)),
-            live_results: Admission::new("KiB of live queries and their results", settings.answer_bytes.div_ceil(1024)),
+            verifications: Limiter::with_metric("verifications", 1),
+            library_tests: Limiter::with_metric("test runs", 1),
+            log_subscribers: Limiter::with_metric("log followers", settings.log_subscribers),
+            audit_subscribers: Limiter::with_metric("audit followers", AUDIT_SUBSCRIBERS_MAX),
+            metrics: Limiter::with_metric("reads of metrics", READS_OF_METRICS_MAX),
+            converted_answers: Limiter::with_metric("KiB of converted answers", settings.answer_bytes.div_ceil(1024)),
+            live_results: Limiter::with_metric(
+                "KiB of live queries and their results",
+                settings.answer_bytes.div_ceil(1024),
+            ),
         }
     }
 
     /// Returns how much work must still end before the node can stop. A cancelled restore must first empty the cluster.
     pub(crate) fn under_way(&self) -> usize {
         let Capacity { requests, scans, pipelines, imports, exports, query_streams, restores, .. } = self;
-        [requests, scans, pipelines, imports, exports, query_streams, restores].map(Admission::current).iter().sum()
+        [requests, scans, pipelines, imports, exports, query_streams, restores].map(Limiter::in_use).iter().sum()
     }
 }

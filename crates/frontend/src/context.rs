@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use cirrus_limiter::Tenant;
 use cirrus_proto::internal::v1::Caller;
 use tokio::time::Instant;
 
-use crate::admission::Share;
 use crate::authentication::Authenticated;
 use crate::memory::answers::Origin;
 use crate::trace::TraceParent;
@@ -50,7 +50,7 @@ pub struct RequestContext {
     /// The method's name, such as "KeyValue/Get".
     pub(crate) method: &'static str,
     pub(crate) caller: Caller,
-    pub(crate) share: Share,
+    pub(crate) tenant: Tenant,
     pub(crate) started: Instant,
     pub(crate) deadline: Instant,
     /// Whether the client has set the deadline. If not, it is the node's default.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cirrus_access::baton::BatonKeys;
 use cirrus_cluster::Routed;
+use cirrus_limiter::Permit;
 use cirrus_machine::threads;
 use cirrus_node::ClusterNode;
 use cirrus_proto::limits::{Limits, SqlLimits};
@@ -13,7 +14,6 @@ use cirrus_security::AuditLog;
 use tokio::sync::watch;
 use tracing::Instrument as _;
 
-use crate::admission::Permit;
 use crate::authentication::{Authenticated, Authenticator, Credentials, Peer};
 use crate::authorization::{Authorizer, Need};
 use crate::capacity::Capacity;
@@ -158,7 +158,7 @@ impl Frontend {
         let context = RequestContext {
             method: method.metrics.name(),
             caller: client.caller,
-            share: client.share,
+            tenant: client.tenant,
             started: observation.started(),
             deadline: self.deadlines.deadline(observation.started(), timeout),
             has_stated_deadline: timeout.is_some(),
@@ -167,7 +167,7 @@ impl Frontend {
             holds_permit: true,
         };
         let outcome = async {
-            let _permit = self.capacity.requests.admit(context.share)?;
+            let _permit = self.capacity.requests.try_acquire(context.tenant)?;
             if !matches!(method.need, Need::Data) {
                 self.authorizer.check_method(&context.caller, context.method, method.need).await?;
             }
@@ -206,14 +206,15 @@ impl Frontend {
         if bytes < CONVERTED_APART_FROM_BYTES {
             return Ok((convert(), None));
         }
-        let permit =
-            self.capacity.converted_answers.admit_weighted(client.share, bytes.div_ceil(1024)).map_err(|refusal| {
+        let permit = self.capacity.converted_answers.try_acquire_many(client.tenant, bytes.div_ceil(1024)).map_err(
+            |refusal| {
                 let message = format!(
                     "the answer of about {bytes} bytes was dropped, since {}; what the request changed is done",
                     refusal.message
                 );
                 Failure::new(Reason::OutcomeUnknown, message)
-            })?;
+            },
+        )?;
         let meter = Meter::new(self.node.evaluators(), &client.caller, user);
         threads::spawn_blocking(move || (meter.measure(convert), Some(permit))).await.map_err(Failure::internal)
     }

@@ -13,7 +13,7 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `authentication`, `authorization` | find the caller, and decide what it may do |
-//! | `admission`, `capacity`, `memory` | limit what callers hold: running requests, arriving bodies, unread answers |
+//! | `capacity`, `memory` | limit what callers hold: running requests, arriving bodies, unread answers |
 //! | `shards` | validates, authorizes and routes commands and queries; the shard's leader charges them |
 //! | `metering` | charges work that no shard does, such as reads of the past |
 //! | `session` | logins, request ids and retries for the clients of memcached and Redis |
@@ -32,7 +32,6 @@
 // The future of an operation contains the futures of all layers below it. Such deeply nested types exceed the default limit.
 #![recursion_limit = "256"]
 
-mod admission;
 mod authentication;
 mod authorization;
 mod capacity;
@@ -54,7 +53,6 @@ mod shards;
 mod streams;
 pub mod trace;
 
-pub use admission::{Admission, Permit, Share};
 pub use authentication::{Authenticated, Credentials, Peer};
 pub use cirrus_access::baton::BatonKeys;
 pub use cirrus_cluster::Routed;

@@ -7,6 +7,7 @@ use cirrus_access::needs;
 use cirrus_cluster::{ClusterView, Routed, Router};
 use cirrus_engine::check_key;
 use cirrus_evaluator::{Evaluators, Rights};
+use cirrus_limiter::Limiter;
 use cirrus_proto::internal::v1::{
     Caller, Command, CommandFailure, Query, QueryResult, Reply, command, query, query_result, reply,
 };
@@ -19,7 +20,6 @@ use tokio::time::Instant;
 use tracing::field::Empty;
 use tracing::{Instrument as _, Span};
 
-use crate::admission::Admission;
 use crate::context::{Deadlines, RequestContext};
 use crate::memory::answers::Origin;
 
@@ -29,7 +29,7 @@ pub(crate) struct Shards {
     router: Arc<Router>,
     evaluators: Arc<Evaluators>,
     deadlines: Deadlines,
-    requests: Admission,
+    requests: Limiter,
 }
 
 impl Shards {
@@ -39,7 +39,7 @@ impl Shards {
         router: &Arc<Router>,
         evaluators: &Arc<Evaluators>,
         deadlines: Deadlines,
-        requests: Admission,
+        requests: Limiter,
     ) -> Shards {
         Shards { cluster: cluster.clone(), router: router.clone(), evaluators: evaluators.clone(), deadlines, requests }
     }

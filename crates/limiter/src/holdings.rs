@@ -22,6 +22,13 @@ pub(crate) struct Held {
     pub(crate) user: Option<usize>,
 }
 
+impl Held {
+    /// Leaves out one of the tenant's permits.
+    pub(crate) fn without(self, weight: usize) -> Held {
+        Held { account: self.account.map(|held| held - weight), user: self.user.map(|held| held - weight) }
+    }
+}
+
 impl Holdings {
     pub(crate) fn of(&self, tenant: Tenant) -> Held {
         let weight_of =

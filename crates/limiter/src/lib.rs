@@ -20,5 +20,5 @@ mod limiter;
 mod shares;
 mod tenant;
 
-pub use limiter::{Limiter, Permit};
+pub use limiter::{Limiter, Permit, Reservation, SteppedAside};
 pub use tenant::Tenant;

@@ -37,6 +37,17 @@ pub struct Permit {
     weight: usize,
 }
 
+/// The permit for something that begins empty, and grows and shrinks in small steps, such as a buffer.
+#[derive(Default)]
+pub struct Reservation {
+    permit: Option<Permit>,
+}
+
+/// Work that has lent its place to others until this is dropped.
+pub struct SteppedAside {
+    shared: Arc<Shared>,
+}
+
 impl Limiter {
     /// Creates a limiter. `what` names the limited things in errors, for example "scans".
     pub fn new(what: &'static str, capacity: usize) -> Limiter {
@@ -59,8 +70,26 @@ impl Limiter {
     /// TOO_MANY_REQUESTS if the capacity is used up; SHARE_EXCEEDED if the share of the user or of the account is.
     #[inline]
     pub fn try_acquire(&self, tenant: Tenant) -> Result<Permit, Failure> {
-        self.shared.take(tenant, 1)?;
-        Ok(Permit { shared: Arc::clone(&self.shared), tenant, weight: 1 })
+        self.try_acquire_many(tenant, 1)
+    }
+
+    /// Takes a permit that counts `weight` times, and at least once. It is granted if a single one would be, so nothing is too heavy ever
+    /// to be served, and a limit is exceeded by at most one weight.
+    ///
+    /// # Errors
+    /// Like [`Limiter::try_acquire`].
+    #[inline]
+    pub fn try_acquire_many(&self, tenant: Tenant, weight: usize) -> Result<Permit, Failure> {
+        let weight = weight.max(1);
+        self.shared.take(tenant, weight)?;
+        Ok(Permit { shared: Arc::clone(&self.shared), tenant, weight })
+    }
+
+    /// Frees the place of work that holds a permit, while it waits for its client. It still counts towards its tenant's share. Afterwards
+    /// it gets its place back, even beyond the limit.
+    pub fn step_aside(&self) -> SteppedAside {
+        self.shared.in_use.fetch_sub(1, Ordering::Relaxed);
+        SteppedAside { shared: Arc::clone(&self.shared) }
     }
 
     /// Takes a permit for work that must not be refused, such as the node's own.
@@ -73,6 +102,68 @@ impl Limiter {
     /// Returns the weight of all permits.
     pub fn in_use(&self) -> usize {
         self.shared.in_use.load(Ordering::Relaxed)
+    }
+}
+
+impl Permit {
+    /// Changes the weight, to at least 1. The permit does not stand in its own way: it may take whatever is free, as long as the tenant's
+    /// other permits stay within its share of the rest. So use this only for things that have a limit of their own.
+    ///
+    /// # Errors
+    /// Like [`Limiter::try_acquire`], but only if the weight grows. The permit then stays as it was.
+    pub fn try_resize(&mut self, weight: usize) -> Result<(), Failure> {
+        if weight <= self.weight {
+            self.shrink_to(weight.max(1));
+            return Ok(());
+        }
+
+        let shared = &self.shared;
+        let growth = weight - self.weight;
+        let mut holdings = shared.holdings.lock();
+        let in_use = shared.in_use.load(Ordering::Relaxed) + growth;
+        let free = shared.capacity.checked_sub(in_use).ok_or_else(|| shared.full(in_use))?;
+        let others = holdings.of(self.tenant).without(self.weight);
+        shares::check(others, free, shared.capacity).map_err(|exceeded| shared.share_exceeded(&exceeded, weight))?;
+
+        shared.take_capacity(growth)?;
+        holdings.add(self.tenant, growth);
+        self.weight = weight;
+        Ok(())
+    }
+
+    fn shrink_to(&mut self, weight: usize) {
+        debug_assert!((1..=self.weight).contains(&weight));
+        if weight < self.weight {
+            self.shared.give_back(self.tenant, self.weight - weight);
+            self.weight = weight;
+        }
+    }
+}
+
+impl Reservation {
+    /// Sets the weight. Each growth is judged like a further permit. The limiter must always be the same, but the tenant may change.
+    ///
+    /// # Errors
+    /// Like [`Limiter::try_acquire`]. The reservation then stays as it was.
+    #[inline]
+    pub fn try_resize(&mut self, limiter: &Limiter, tenant: Tenant, weight: usize) -> Result<(), Failure> {
+        if weight == 0 {
+            self.permit = None;
+            return Ok(());
+        }
+        let Some(permit) = self.permit.as_mut().filter(|permit| permit.tenant == tenant) else {
+            self.permit = Some(limiter.try_acquire_many(tenant, weight)?);
+            return Ok(());
+        };
+
+        debug_assert!(Arc::ptr_eq(&permit.shared, &limiter.shared));
+        if weight > permit.weight {
+            permit.shared.take(tenant, weight - permit.weight)?;
+            permit.weight = weight;
+        } else {
+            permit.shrink_to(weight);
+        }
+        Ok(())
     }
 }
 
@@ -135,5 +226,11 @@ impl Drop for Permit {
     #[inline]
     fn drop(&mut self) {
         self.shared.give_back(self.tenant, self.weight);
+    }
+}
+
+impl Drop for SteppedAside {
+    fn drop(&mut self) {
+        self.shared.in_use.fetch_add(1, Ordering::Relaxed);
     }
 }

@@ -31,7 +31,7 @@ pub(crate) fn check(held: Held, free: usize, capacity: usize) -> Result<(), Exce
         (Some(account), Some(user)) => {
             // Each permit that the account takes also lowers its share.
             let left_to_account = share.saturating_sub(account) / (HELD_PER_FREE + 1);
-            at_most("the token's user", user, left_to_account / HELD_PER_FREE)
+            at_most("the user", user, left_to_account / HELD_PER_FREE)
         }
     }
 }

@@ -38,6 +38,36 @@ impl Tenant {
     pub fn of_user(name: &[u8]) -> Tenant {
         Tenant { account: None, user: (!name.is_empty()).then(|| id_of(name)) }
     }
+
+    /// Returns the caller's account, with the user whose data it works on. Anonymous callers count as one account.
+    pub fn of_caller_for_user(caller: Option<&Caller>, user: &[u8]) -> Tenant {
+        let account = caller.and_then(Caller::share_id).map_or(Tenant::UNAUTHENTICATED.account, Id::new);
+        Tenant { account, ..Tenant::of_user(user) }
+    }
+
+    /// Restores a tenant from its [`Tenant::account_id`] and its [`Tenant::user_id`].
+    #[inline]
+    pub fn from_ids(account_id: u64, user_id: u64) -> Tenant {
+        Tenant { account: Id::new(account_id), user: Id::new(user_id) }
+    }
+
+    /// Returns 0 if there is no account.
+    #[inline]
+    pub fn account_id(self) -> u64 {
+        self.account.map_or(0, Id::get)
+    }
+
+    /// Returns 0 if there is no user.
+    #[inline]
+    pub fn user_id(self) -> u64 {
+        self.user.map_or(0, Id::get)
+    }
+
+    /// Returns the user's id, or else the account's, or else 0.
+    #[inline]
+    pub fn id(self) -> u64 {
+        self.user.or(self.account).map_or(0, Id::get)
+    }
 }
 
 #[inline]

@@ -1,7 +1,7 @@
 //! Nobody gets everything, and a newcomer gets something.
 #![allow(clippy::unwrap_used)]
 
-use cirrus_limiter::{Limiter, Permit, Tenant};
+use cirrus_limiter::{Limiter, Permit, Reservation, Tenant};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::Caller;
 use proptest::prelude::*;
@@ -66,6 +66,53 @@ fn a_refusal_names_the_limit_and_takes_no_room() {
     assert_eq!(failure.metadata["limit"], "2");
     assert_eq!(failure.metadata["actual"], "4");
     assert_eq!(limiter.in_use(), 3);
+}
+
+#[test]
+fn a_heavy_permit_uses_up_only_its_own_share() {
+    let limiter = Limiter::new("KiB", 1000);
+    let _heavy = limiter.try_acquire_many(user_of_shop(1), 300).unwrap();
+    assert_eq!(limiter.try_acquire(user_of_shop(1)).err().unwrap().reason, Reason::ShareExceeded);
+    assert!(limiter.try_acquire_many(user_of_shop(2), 300).is_ok());
+}
+
+#[test]
+fn only_one_of_a_users_permits_grows_beyond_its_share() {
+    let limiter = Limiter::new("bytes", 1000);
+    let mut first = limiter.try_acquire(user_of_shop(1)).unwrap();
+    let mut second = limiter.try_acquire(user_of_shop(1)).unwrap();
+
+    first.try_resize(300).unwrap();
+    first.try_resize(400).unwrap();
+    assert!(first.try_resize(990).is_err(), "the reserve stays");
+    assert!(second.try_resize(2).is_err());
+    assert_eq!(limiter.in_use(), 401);
+
+    first.try_resize(10).unwrap();
+    second.try_resize(400).unwrap();
+}
+
+#[test]
+fn a_reservation_grows_up_to_the_share_and_follows_its_tenant() {
+    let limiter = Limiter::new("KiB", 100);
+    let mut reservation = Reservation::default();
+    let refused = (1..).find(|weight| reservation.try_resize(&limiter, user(1), *weight).is_err());
+    assert_eq!(refused, Some(76));
+
+    reservation.try_resize(&limiter, user(2), 75).unwrap();
+    assert!(limiter.try_acquire(user(1)).is_ok());
+    reservation.try_resize(&limiter, user(2), 0).unwrap();
+    assert_eq!(limiter.in_use(), 0);
+}
+
+#[test]
+fn who_waits_for_its_client_keeps_nobody_out() {
+    let limiter = Limiter::new("requests", 1);
+    let _permit = limiter.try_acquire(Tenant::NONE).unwrap();
+    let aside = limiter.step_aside();
+    assert!(limiter.try_acquire(Tenant::NONE).is_ok());
+    drop(aside);
+    assert!(limiter.try_acquire(Tenant::NONE).is_err());
 }
 
 proptest! {

@@ -69,7 +69,7 @@ impl<'s> Connection<'s> {
 
     async fn authenticate(&mut self, transport: &dyn Transport) -> Result<Store<'s>, End> {
         let session = self.log_in(transport).await?;
-        self.socket.share = Some(session.client().share());
+        self.socket.tenant = Some(session.client().tenant());
         Ok(Store::new(self.service, session))
     }
 

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_frontend::{Admission, Frontend, Sessions};
+use cirrus_frontend::{Frontend, Sessions};
+use cirrus_limiter::Limiter;
 
 use crate::statistics::Statistics;
 
@@ -24,7 +25,7 @@ pub struct Settings {
 pub struct Service {
     pub(crate) frontend: Arc<Frontend>,
     pub(crate) settings: Settings,
-    pub(crate) buffers: Admission,
+    pub(crate) buffers: Limiter,
     pub(crate) statistics: Statistics,
     pub(crate) sessions: Arc<Sessions>,
 }
@@ -32,7 +33,7 @@ pub struct Service {
 impl Service {
     /// Creates the service.
     pub fn new(frontend: Arc<Frontend>, settings: Settings) -> Arc<Service> {
-        let buffers = Admission::new("KiB of memcached buffers", settings.buffer_bytes >> 10);
+        let buffers = Limiter::with_metric("KiB of memcached buffers", settings.buffer_bytes >> 10);
         Arc::new(Service {
             sessions: Sessions::new(frontend.clone(), "memcached"),
             statistics: Statistics::new(frontend.now_ms()),

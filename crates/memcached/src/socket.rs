@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_frontend::{Permit, Share};
+use cirrus_limiter::{Permit, Tenant};
 use cirrus_machine::Stream;
 use cirrus_proto::{Failure, Reason};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -36,7 +36,7 @@ pub(crate) struct Socket<'s> {
     /// For the current request.
     permits: Vec<Permit>,
     /// `None` until the client is authenticated.
-    pub(crate) share: Option<Share>,
+    pub(crate) tenant: Option<Tenant>,
 }
 
 async fn within<T>(timeout: Duration, transfer: impl Future<Output = io::Result<T>>) -> Result<T, End> {
@@ -50,7 +50,7 @@ impl<'s> Socket<'s> {
             stream: BufReader::with_capacity(SMALL_BYTES, stream),
             unsent: Vec::new(),
             permits: Vec::new(),
-            share: None,
+            tenant: None,
         }
     }
 
@@ -59,7 +59,7 @@ impl<'s> Socket<'s> {
             return Ok(None);
         }
         let stranger = || Failure::too_large(Reason::Unauthenticated, "a request before the login", bytes, SMALL_BYTES);
-        self.service.buffers.admit_weighted(self.share.ok_or_else(stranger)?, bytes >> 10).map(Some)
+        self.service.buffers.try_acquire_many(self.tenant.ok_or_else(stranger)?, bytes >> 10).map(Some)
     }
 
     /// Ends the last request, and returns the next one's line without its end.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use cirrus_limiter::{Limiter, Reservation, Tenant};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::limits::Limits;
@@ -11,8 +12,8 @@ use cirrus_proto::v1::{
 };
 use futures::stream::BoxStream;
 
-/// Memory that counts towards a limit until this is dropped.
-pub type Permit = Box<dyn Send + Sync>;
+/// A buffer up to this size counts towards no limit.
+pub(crate) const FREE_BYTES: usize = 8 << 10;
 
 /// Verifies one connection's credentials.
 #[async_trait]
@@ -30,8 +31,14 @@ pub trait Backend: Send + Sync {
     fn limits(&self) -> Limits;
     /// Returns the node's time, in Unix milliseconds.
     fn now_ms(&self) -> u64;
-    /// Takes memory from the caller's share of the node's buffers.
-    fn reserve(&self, bytes: usize) -> Result<Permit, Failure>;
+    /// Returns for whom the connection's memory counts.
+    fn tenant(&self) -> Tenant;
+    /// Returns the limiter of all connections' buffers, which counts kibibytes.
+    fn buffers(&self) -> &Limiter;
+    /// Makes a reservation cover a buffer of this size, from the caller's share.
+    fn reserve(&self, reservation: &mut Reservation, bytes: usize) -> Result<(), Failure> {
+        reservation.try_resize(self.buffers(), self.tenant(), bytes.saturating_sub(FREE_BYTES).div_ceil(1024))
+    }
     /// Runs work, and charges its time to the caller.
     fn measure(&self, work: &mut dyn FnMut());
     /// If the request may write, it takes effect at most once. After any failure but OUTCOME_UNKNOWN, it has changed nothing.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_limiter::Reservation;
 use cirrus_proto::Failure;
 use cirrus_proto::routing::{key_of_user, routing_key};
 use cirrus_proto::v1::RedisWait;
@@ -10,7 +11,6 @@ use cirrus_redis::Reply;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::allowance::Allowance;
 use crate::feeds::Feed;
 use crate::lanes::Pending;
 use crate::pipeline::Shape;
@@ -40,8 +40,8 @@ pub(crate) async fn run(
     for bytes in wait.keys.iter_mut().chain([&mut unit.unit.commands, &mut unit.key]) {
         *bytes = Bytes::copy_from_slice(bytes);
     }
-    let _allowance = match prepare(tenant, &wait, unit.unit.commands.len(), feeds).await {
-        Ok(allowance) => allowance,
+    let _reservation = match prepare(tenant, &wait, unit.unit.commands.len(), feeds).await {
+        Ok(reservation) => reservation,
         Err(failure) => return Ok(session.encode(Err(failure.into()))),
     };
     let waiter = tenant.waiters.add(&wait);
@@ -83,13 +83,13 @@ async fn prepare(
     wait: &RedisWait,
     command_bytes: usize,
     feeds: &mut Vec<Feed>,
-) -> Result<Allowance, Failure> {
-    let (mut allowance, mut joined) = (Allowance::default(), Vec::new());
-    allowance.resize(&*tenant.backend, 3 * command_bytes + wait.keys.len() * KEY_BYTES)?;
+) -> Result<Reservation, Failure> {
+    let (mut reservation, mut joined) = (Reservation::default(), Vec::new());
+    tenant.backend.reserve(&mut reservation, 3 * command_bytes + wait.keys.len() * KEY_BYTES)?;
     for key in &wait.keys {
         let tag = Some(key_of_user(routing_key(key))).filter(|tag| key.starts_with(tag));
         joined.push(tenant.changes.follow(tag.as_deref().unwrap_or(key), key).await?);
     }
     *feeds = joined;
-    Ok(allowance)
+    Ok(reservation)
 }

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use cirrus_limiter::Reservation;
 use cirrus_redis::Reply;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use crate::allowance::Allowance;
 use crate::backend::Backend;
 
 /// A subscriber that falls further behind is disconnected.
@@ -21,7 +21,7 @@ pub(crate) struct Client {
     pub(crate) has_messages: Notify,
     connected: Instant,
     /// `None` after a message was dropped.
-    messages: Mutex<Option<(Vec<u8>, Allowance)>>,
+    messages: Mutex<Option<(Vec<u8>, Reservation)>>,
 }
 
 #[derive(Default)]
@@ -63,9 +63,9 @@ impl Client {
     /// Never waits for the client.
     pub(crate) fn send(&self, backend: &dyn Backend, message: &Reply) {
         let (resp3, mut messages) = (self.details.lock().resp3, self.messages.lock());
-        let Some((unsent, allowance)) = &mut *messages else { return };
+        let Some((unsent, reservation)) = &mut *messages else { return };
         message.encode(resp3, unsent);
-        if unsent.len() > MESSAGE_BYTES_MAX || allowance.resize(backend, unsent.len()).is_err() {
+        if unsent.len() > MESSAGE_BYTES_MAX || backend.reserve(reservation, unsent.len()).is_err() {
             *messages = None;
             self.killed.notify_one();
         }

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use cirrus_limiter::Reservation;
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::v1::{KeyValuePair, RedisExecuteRequest, RedisUnit, ScanRequest};
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis::arguments::flush_mode;
 use cirrus_redis::{Error, Reply, ScanOptions, names, pattern, request};
 
-use crate::allowance::Allowance;
 use crate::channels::{check_name, matching};
 use crate::command::Command;
 use crate::session::Session;
@@ -87,8 +87,8 @@ pub(crate) async fn run(session: &Session, command: &Command) -> Result<Reply, E
 }
 
 async fn keys(session: &Session, glob: &[u8]) -> Result<Reply, Error> {
-    let (mut walk, mut found, mut bytes, mut allowance) =
-        (Walk::new(session, &session.prefix, glob).await?, Vec::new(), 0, Allowance::default());
+    let (mut walk, mut found, mut bytes, mut reservation) =
+        (Walk::new(session, &session.prefix, glob).await?, Vec::new(), 0, Reservation::default());
     while let Some(pairs) = walk.page(PAGE_KEYS).await? {
         for key in names_that_match(session, &pairs, glob).await {
             bytes += key.len() + size_of::<Reply>();
@@ -97,7 +97,7 @@ async fn keys(session: &Session, glob: &[u8]) -> Result<Reply, Error> {
         if bytes > LISTED_BYTES_MAX {
             return Err(Failure::too_large(Reason::ResultTooLarge, "reply", bytes, LISTED_BYTES_MAX).into());
         }
-        allowance.resize(session.backend(), bytes)?;
+        session.backend().reserve(&mut reservation, bytes)?;
     }
     Ok(Reply::Array(found))
 }

@@ -14,7 +14,6 @@
 //! - Beyond small buffers, whatever a connection holds counts towards a limit, and towards its caller's share of it.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
-mod allowance;
 mod backend;
 mod blocking;
 mod channels;
@@ -39,6 +38,6 @@ mod tenant;
 mod transaction;
 mod waiters;
 
-pub use backend::{Backend, Login, Permit};
+pub use backend::{Backend, Login};
 pub use connection::serve;
 pub use service::{Service, Settings};

@@ -1,13 +1,13 @@
 //! The scripts that EVALSHA can name. They stay with the connection's node, so that a new leader needs none.
 
 use bytes::Bytes;
+use cirrus_limiter::Reservation;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::RedisScript;
 use cirrus_redis::arguments::lower;
 use cirrus_redis::names;
 use hashlink::LinkedHashMap;
 
-use crate::allowance::Allowance;
 use crate::backend::Backend;
 
 const BYTES_MAX: usize = 8 << 20;
@@ -18,7 +18,7 @@ pub(crate) struct ScriptCache {
     /// By their hashes. The one that was used last comes last.
     scripts: LinkedHashMap<String, RedisScript>,
     bytes: usize,
-    allowance: Allowance,
+    reservation: Reservation,
 }
 
 impl ScriptCache {
@@ -31,7 +31,7 @@ impl ScriptCache {
             {
                 self.bytes -= oldest.source.len() + SCRIPT_BYTES;
             }
-            self.allowance.resize(backend, self.bytes + source.len() + SCRIPT_BYTES)?;
+            backend.reserve(&mut self.reservation, self.bytes + source.len() + SCRIPT_BYTES)?;
             self.bytes += source.len() + SCRIPT_BYTES;
             self.scripts
                 .insert(sha1.clone(), RedisScript { sha1: sha1.into(), source: Bytes::copy_from_slice(source) });

@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use cirrus_limiter::Reservation;
 use cirrus_machine::Stream;
 use cirrus_redis::arguments::is;
 use cirrus_redis::request::Framer;
@@ -14,9 +15,7 @@ use futures::FutureExt as _;
 use futures::future::poll_fn;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 
-use crate::allowance::Allowance;
-use crate::allowance::FREE_BYTES;
-use crate::backend::Backend;
+use crate::backend::{Backend, FREE_BYTES};
 
 const READ_BYTES: usize = 4096;
 const READ_BYTES_MAX: usize = 64 << 10;
@@ -37,7 +36,7 @@ pub(crate) struct Socket {
     framer: Framer,
     /// The size of the input after the last read. The requests that were taken from it since then share its memory.
     held_bytes: usize,
-    allowance: Allowance,
+    reservation: Reservation,
     pub(crate) output: Vec<u8>,
     /// How many further replies the client does not want.
     pub(crate) muted: u64,
@@ -45,8 +44,8 @@ pub(crate) struct Socket {
 
 impl Socket {
     pub(crate) fn new(stream: Box<dyn Stream>, timeout: Duration) -> Socket {
-        let (input, framer, allowance) = Default::default();
-        Socket { stream, timeout, payer: None, input, framer, held_bytes: 0, allowance, output: Vec::new(), muted: 0 }
+        let (input, framer, reservation) = Default::default();
+        Socket { stream, timeout, payer: None, input, framer, held_bytes: 0, reservation, output: Vec::new(), muted: 0 }
     }
 
     /// Returns the next request that has arrived, and its words.
@@ -93,7 +92,7 @@ impl Socket {
 
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Closed>> {
         let is_paid = match &self.payer {
-            Some(payer) => self.allowance.resize(&**payer, self.input.len()).is_ok(),
+            Some(payer) => payer.reserve(&mut self.reservation, self.input.len()).is_ok(),
             None => self.input.len() <= FREE_BYTES,
         };
         if !is_paid || self.input.len() > INPUT_BYTES_MAX {
@@ -135,8 +134,9 @@ impl Socket {
 
     /// Keeps reading meanwhile, since many clients send a whole pipeline before they read any reply.
     async fn flush_slowly(&mut self, mut sent: usize) -> Result<(), Closed> {
-        let (mut allowance, mut is_reading) = (Allowance::default(), true);
-        let is_paid = self.payer.as_ref().is_some_and(|payer| allowance.resize(&**payer, self.output.len()).is_ok());
+        let (mut reservation, mut is_reading) = (Reservation::default(), true);
+        let is_paid =
+            self.payer.as_ref().is_some_and(|payer| payer.reserve(&mut reservation, self.output.len()).is_ok());
         let timeout = if is_paid { self.timeout } else { GRACE };
         let exchange = poll_fn(|context| {
             let written = self.poll_write(context, &mut sent);

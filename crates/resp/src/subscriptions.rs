@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cirrus_limiter::Reservation;
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis::{Error, Reply, names};
 
-use crate::allowance::Allowance;
 use crate::channels::Family;
 use crate::channels::check_name;
 use crate::client::Client;
@@ -24,7 +24,7 @@ pub(crate) struct Subscriptions {
     client: Arc<Client>,
     by_family: [BTreeSet<Bytes>; 3],
     bytes: usize,
-    allowance: Allowance,
+    reservation: Reservation,
     /// It stays after the last subscription, since some clients subscribe for each job.
     pub(crate) feed: Option<Feed>,
 }
@@ -36,7 +36,7 @@ impl Subscriptions {
             client,
             by_family: Default::default(),
             bytes: 0,
-            allowance: Allowance::default(),
+            reservation: Reservation::default(),
             feed: None,
         }
     }
@@ -62,7 +62,7 @@ impl Subscriptions {
             let count = if family == Family::ShardChannel { shard_channels } else { channels + patterns };
             replies.push(Reply::Push(vec![command.spec.name.into(), name.into(), count.into()]));
         }
-        self.allowance.resize(&*self.tenant.backend, self.bytes)?;
+        self.tenant.backend.reserve(&mut self.reservation, self.bytes)?;
         Ok(replies)
     }
 
@@ -86,7 +86,7 @@ impl Subscriptions {
                 .follow(&names::stored(names::MESSAGES, all), &names::stored(names::MESSAGES, own))
                 .await?,
         );
-        Ok(self.allowance.resize(&*self.tenant.backend, bytes)?)
+        Ok(self.tenant.backend.reserve(&mut self.reservation, bytes)?)
     }
 
     fn set(&mut self, family: Family, name: Bytes, is_subscribed: bool) {

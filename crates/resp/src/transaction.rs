@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use cirrus_limiter::Reservation;
 use cirrus_proto::v1::RedisWatch;
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis::arguments::integer;
 use cirrus_redis::{Error, Reply, fail, names};
 
-use crate::allowance::Allowance;
 use crate::backend::Backend;
 use crate::command::Command;
 use crate::lanes::Pending;
@@ -30,7 +30,7 @@ pub(crate) struct Transaction {
     watched: BTreeMap<Bytes, i64>,
     sent_bytes: usize,
     entries: usize,
-    allowance: Allowance,
+    reservation: Reservation,
 }
 
 impl Transaction {
@@ -40,7 +40,7 @@ impl Transaction {
         if self.sent_bytes > limit {
             return Err(Failure::too_large(Reason::WriteSetTooLarge, "transaction", self.sent_bytes, limit));
         }
-        self.allowance.resize(backend, self.sent_bytes + self.entries * ENTRY_BYTES)
+        backend.reserve(&mut self.reservation, self.sent_bytes + self.entries * ENTRY_BYTES)
     }
 
     pub(crate) async fn queue(&mut self, session: &Session, command: &Command) -> Result<Reply, Error> {

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cirrus_frontend::{Admission, Frontend, Messages, Session, Sessions, Transport};
+use cirrus_frontend::{Frontend, Messages, Session, Sessions, Transport};
+use cirrus_limiter::{Limiter, Tenant};
 use cirrus_machine::Stream;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, v1};
-use cirrus_resp::{Backend, Login, Permit, Service, Settings};
+use cirrus_resp::{Backend, Login, Service, Settings};
 
 use crate::config::ServerConfig;
 
@@ -19,7 +20,7 @@ pub(crate) struct RedisPort {
     service: Arc<Service>,
     frontend: Arc<Frontend>,
     sessions: Arc<Sessions>,
-    buffers: Admission,
+    buffers: Limiter,
 }
 
 impl RedisPort {
@@ -29,7 +30,7 @@ impl RedisPort {
             service: Service::new(Settings { is_cluster: config.redis.cluster, port_offset, transfer_timeout }),
             frontend: frontend.clone(),
             sessions: Sessions::new(frontend.clone(), "Redis"),
-            buffers: Admission::new("KiB of Redis buffers", config.limits.answer_bytes >> 10),
+            buffers: Limiter::with_metric("KiB of Redis buffers", config.limits.answer_bytes >> 10),
         }
     }
 
@@ -56,7 +57,7 @@ impl Login for Accepted<'_> {
 struct LoggedIn {
     session: Session,
     frontend: Arc<Frontend>,
-    buffers: Admission,
+    buffers: Limiter,
 }
 
 #[async_trait]
@@ -73,8 +74,12 @@ impl Backend for LoggedIn {
         self.frontend.now_ms()
     }
 
-    fn reserve(&self, bytes: usize) -> Result<Permit, Failure> {
-        Ok(Box::new(self.buffers.admit_weighted(self.session.client().share(), bytes.div_ceil(1024))?))
+    fn tenant(&self) -> Tenant {
+        self.session.client().tenant()
+    }
+
+    fn buffers(&self) -> &Limiter {
+        &self.buffers
     }
 
     fn measure(&self, work: &mut dyn FnMut()) {

@@ -14,6 +14,7 @@ use cirrus_access::jwt::Provider;
 use cirrus_access::{sha256, token, unauthenticated};
 use cirrus_cluster::{ClusterView, LocalStatus};
 use cirrus_evaluator::{Evaluators, Rights};
+use cirrus_limiter::Tenant;
 use cirrus_proto::internal::v1::{Caller, CallerKind};
 use cirrus_proto::{Failure, Reason, TOKEN_PREFIX};
 use cirrus_security::{Records, Security, SecurityConfig};
@@ -23,7 +24,6 @@ use parking_lot::RwLock;
 
 use self::passwords::Passwords;
 use self::provider::IdentityProvider;
-use crate::admission::Share;
 
 /// Maximum number of tokens and passwords that need not be verified again.
 const VERIFIED_MAX: usize = 10_000;
@@ -49,14 +49,14 @@ pub trait Credentials: Sync {
 #[derive(Clone)]
 pub struct Authenticated {
     pub(crate) caller: Caller,
-    pub(crate) share: Share,
+    pub(crate) tenant: Tenant,
 }
 
 impl Authenticated {
     /// Returns those for whom the client's requests count.
     #[inline]
-    pub fn share(&self) -> Share {
-        self.share
+    pub fn tenant(&self) -> Tenant {
+        self.tenant
     }
 
     /// Returns the user to whom the client's token is restricted; empty if it is not.
@@ -151,7 +151,7 @@ impl Authenticator {
 
     pub(crate) fn stranger(&self, shown: Option<&impl Credentials>, request: &str) -> Result<Authenticated, Failure> {
         self.noted(request, shown.map_or(Ok(()), |shown| self.check_transport(shown)))?;
-        Ok(Authenticated { caller: Caller::default(), share: Share::STRANGERS })
+        Ok(Authenticated { caller: Caller::default(), tenant: Tenant::UNAUTHENTICATED })
     }
 
     pub(crate) fn peer(&self, shown: &impl Credentials, peer: Peer, request: &str) -> Result<(), Failure> {
@@ -164,7 +164,7 @@ impl Authenticator {
             Err(failure) if failure.reason == Reason::NotReady && !caller.is_anonymous() => {}
             checked => checked?,
         }
-        Ok(Authenticated { share: Share::of(&caller), caller })
+        Ok(Authenticated { tenant: Tenant::of_caller(&caller), caller })
     }
 
     fn noted<T>(&self, request: &str, outcome: Result<T, Failure>) -> Result<T, Failure> {

@@ -3,14 +3,13 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use cirrus_access::{Policy, password, unauthenticated};
+use cirrus_limiter::{Limiter, Tenant};
 use cirrus_machine::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-
-use crate::admission::{Admission, Share};
 
 const WAITING_MAX: usize = 64;
 /// After a wrong password, the next one waits this many times as long as verifying took.
@@ -20,14 +19,14 @@ const PAUSE_FACTOR: u32 = 4;
 type Verified = ([u8; 32], Caller);
 
 pub(super) struct Passwords {
-    waiting: Admission,
+    waiting: Limiter,
     /// Contains the last credentials that were right: the first requests of a client often come together.
     turn: Arc<Mutex<Option<Verified>>>,
 }
 
 impl Passwords {
     pub(super) fn new() -> Passwords {
-        Passwords { waiting: Admission::new("password checks", WAITING_MAX), turn: Arc::default() }
+        Passwords { waiting: Limiter::with_metric("password checks", WAITING_MAX), turn: Arc::default() }
     }
 
     /// Verifies the value of a header that begins with "Basic ".
@@ -41,7 +40,7 @@ impl Passwords {
         let account = policy.account(name.as_bytes()).cloned().unwrap_or_default();
         let caller = Caller { epoch: account.epoch, password_epoch: account.password_epoch, ..Caller::account(name) };
         let (_waiting, right) =
-            (self.waiting.admit(Share::NONE)?, Some((cirrus_access::sha256(header), caller.clone())));
+            (self.waiting.try_acquire(Tenant::NONE)?, Some((cirrus_access::sha256(header), caller.clone())));
         let (mut turn, given) = (self.turn.clone().lock_owned().await, given.to_owned());
         if *turn == right {
             return Ok(caller);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use cirrus_engine::transactions::Footprint;
 use cirrus_evaluator::databases::database_id;
+use cirrus_limiter::{Permit, Tenant};
 use cirrus_proto::internal::v1::{KeyRange, ReadSet};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
@@ -14,7 +15,6 @@ use futures::stream::{self, AbortHandle, BoxStream, SelectAll};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 
 use super::Services;
-use crate::admission::{Permit, Share};
 use crate::metering::Meter;
 use crate::streams::changes::metered;
 
@@ -128,7 +128,7 @@ impl Dependencies {
     ///
     /// # Errors
     /// RESULT_TOO_LARGE if there would be too many; TOO_MANY_REQUESTS, SHARE_EXCEEDED; those of the change feed.
-    pub(super) async fn open(&mut self, services: &Services, meter: &Meter, share: Share) -> Result<(), Failure> {
+    pub(super) async fn open(&mut self, services: &Services, meter: &Meter, tenant: Tenant) -> Result<(), Failure> {
         let sources = sources_of(&self.reads);
         if sources.len() > FEEDS_MAX {
             let text = format!("the live query reads the data of more than {FEEDS_MAX} users, which is the limit");
@@ -141,7 +141,7 @@ impl Dependencies {
         let missing: Vec<_> = sources.into_iter().filter(|source| !self.feeds.contains_key(source)).map(open).collect();
         let mut opening = stream::iter(missing).buffer_unordered(OPENED_AT_ONCE);
         while let Some((source, subscription)) = opening.try_next().await? {
-            let _permit = (!self.feeds.is_empty()).then(|| services.watchers.admit(share)).transpose()?;
+            let _permit = (!self.feeds.is_empty()).then(|| services.watchers.try_acquire(tenant)).transpose()?;
             let named = source.clone();
             let messages =
                 metered(subscription, meter.clone()).map_ok(|(message, _)| message).map_err(move |failure| {

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use cirrus_cluster::ClusterView;
 use cirrus_history::ChangeFeed;
+use cirrus_limiter::Limiter;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::{LiveQuery, SubscribeRequest, SubscribeResponse};
 use cirrus_proto::{Failure, feature_level};
@@ -30,7 +31,6 @@ use futures::stream::{self, BoxStream, SelectAll, StreamExt as _};
 use self::definition::Definition;
 use self::runner::Runners;
 use self::subscriber::{Subscriber, ended};
-use crate::admission::Admission;
 use crate::authorization::Authorizer;
 use crate::context::RequestContext;
 use crate::memory::answers::Origin;
@@ -54,9 +54,9 @@ struct Services {
     feed: Arc<ChangeFeed>,
     authorizer: Authorizer,
     /// Counts each subscriber, and each further feed of a query, as a watcher.
-    watchers: Admission,
+    watchers: Limiter,
     /// Counts the kibibytes of the queries, and of their last results.
-    memory: Admission,
+    memory: Limiter,
 }
 
 impl Services {
@@ -67,7 +67,7 @@ impl Services {
     }
 
     fn idle_interval(&self) -> Duration {
-        (IDLE_INTERVAL_EACH * self.watchers.current() as u32).clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX)
+        (IDLE_INTERVAL_EACH * self.watchers.in_use() as u32).clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX)
     }
 }
 
@@ -94,7 +94,7 @@ impl LiveQueries {
     pub(crate) fn new(
         (cluster, shards, feed): (&Arc<ClusterView>, &Arc<Shards>, &Arc<ChangeFeed>),
         authorizer: Authorizer,
-        (watchers, memory): (Admission, Admission),
+        (watchers, memory): (Limiter, Limiter),
         stopping: Stopping,
     ) -> LiveQueries {
         metrics::describe_counter!("cirrus_live_query_runs_total", "Runs of live queries. Equal ones share a run");
@@ -130,7 +130,7 @@ impl LiveQueries {
         for (index, (definition, query)) in (0..).zip(definitions.into_iter().zip(&request.queries)) {
             outcomes.push(match definition {
                 Ok(definition) => {
-                    let permit = watchers.admit(context.share)?;
+                    let permit = watchers.try_acquire(context.tenant)?;
                     let membership = self.runners.join(&self.services, definition, context)?;
                     Subscriber::new(&self.services, membership, (index, &query.known_digest), permit).into_stream()
                 }
@@ -141,7 +141,7 @@ impl LiveQueries {
         let due_after = services.idle_interval();
         let established =
             SubscribeResponse { next_within_ms: due_after.as_millis() as u32, ..SubscribeResponse::default() };
-        let open = Open { outcomes, services, stopping, origin, tenant: context.share.tenant(), due_after };
+        let open = Open { outcomes, services, stopping, origin, tenant: context.tenant.id(), due_after };
         Ok(stream::iter([Ok(established)]).chain(stream::try_unfold(open, next)).boxed())
     }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_limiter::Permit;
 use cirrus_proto::internal::v1::{CallWithReads, Caller, ReadSet, query_result};
 use cirrus_proto::v1::subscribe_response::Outcome;
 use cirrus_proto::v1::{CallResponse, SubscribeResponse};
@@ -22,7 +23,6 @@ use super::definition::Definition;
 use super::dependencies::Dependencies;
 use super::subscriber::ended;
 use super::{Services, weight};
-use crate::admission::Permit;
 use crate::context::RequestContext;
 use crate::metering::Meter;
 use crate::shards::mismatched_reply;
@@ -135,7 +135,7 @@ impl Runners {
             subscribers: Mutex::new([context.clone()].into()),
             runs_begun: AtomicU64::new(0),
             joined: Notify::new(),
-            _memory: services.memory.admit_weighted(context.share, (2 * key.len()).div_ceil(1024))?,
+            _memory: services.memory.try_acquire_many(context.tenant, (2 * key.len()).div_ceil(1024))?,
         });
         // The runner is created in its task, since that reads the catalog, and other subscribers wait for the lock.
         let (services, of_runner) = (services.clone(), shared.clone());
@@ -216,7 +216,7 @@ impl Runner {
                 Err(Interrupted::Final(failure)) => return self.publish(run, ended(failure), None),
                 Err(Interrupted::Temporary(failure)) => {
                     // The failure may be this caller's alone.
-                    self.put_last(|other| other.share == context.share);
+                    self.put_last(|other| other.tenant == context.tenant);
                     let is_limit = matches!(
                         failure.reason,
                         Reason::QuotaExceeded | Reason::ShareExceeded | Reason::TooManyRequests
@@ -270,7 +270,7 @@ impl Runner {
     async fn run(&mut self, run: u64, context: &RequestContext) -> Result<Next, Interrupted> {
         let deadline = Instant::now() + self.services.shards.deadlines().default;
         let opening =
-            tokio::time::timeout_at(deadline, self.dependencies.open(&self.services, &self.meter, context.share));
+            tokio::time::timeout_at(deadline, self.dependencies.open(&self.services, &self.meter, context.tenant));
         match opening
             .await
             .unwrap_or_else(|_| Err(Failure::new(Reason::DeadlineExceeded, "the feed did not open in time")))
@@ -301,7 +301,7 @@ impl Runner {
             false
         });
         let memory =
-            self.services.memory.admit_weighted(context.share, weight(&message)).map_err(Interrupted::Temporary)?;
+            self.services.memory.try_acquire_many(context.tenant, weight(&message)).map_err(Interrupted::Temporary)?;
         self.publish(run, message, Some(memory));
         Ok(next.unwrap_or(if is_settled { Next::AfterChange } else { Next::Unsettled }))
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cirrus_limiter::Permit;
 use cirrus_proto::v1::SubscribeResponse;
 use cirrus_proto::v1::subscribe_response::Outcome;
 use cirrus_proto::{Advice, Failure};
@@ -12,7 +13,6 @@ use tokio::sync::watch;
 
 use super::Services;
 use super::runner::{Membership, Published};
-use crate::admission::Permit;
 use crate::metering::Meter;
 
 /// No digest is longer.

@@ -13,11 +13,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
+use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_proto::{Failure, Reason};
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep};
-
-use crate::admission::{Admission, Permit, Share};
 
 /// A body of at most this many bytes never waits for room.
 pub const SMALL_BODY_BYTES: usize = 64 * 1024;
@@ -41,7 +40,7 @@ pub(crate) fn time_allowed(bytes: usize) -> Duration {
 pub struct Bodies {
     bytes_max: usize,
     time_max: Duration,
-    admission: Admission,
+    limiter: Limiter,
     requests: Mutex<Requests>,
 }
 
@@ -80,16 +79,18 @@ pub struct ArrivingBody {
 
 impl Bodies {
     pub(crate) fn new(count_max: usize, bytes_max: usize, time_max: Duration) -> Arc<Bodies> {
-        let admission = Admission::new("arriving requests", count_max);
-        Arc::new(Bodies { bytes_max, time_max: time_max.max(GRACE), admission, requests: Mutex::default() })
+        let limiter = Limiter::with_metric("arriving requests", count_max);
+        Arc::new(Bodies { bytes_max, time_max: time_max.max(GRACE), limiter, requests: Mutex::default() })
     }
 
     /// Registers a body that is beginning to arrive.
     ///
     /// # Errors
-    /// Like [`Admission::admit`].
-    pub fn begin(self: &Arc<Self>, share: Share) -> Result<ArrivingBody, Failure> {
-        let (_permit, tenant, began) = (self.admission.admit(share)?, share.tenant(), Instant::now());
+    /// Like [`Limiter::try_acquire`].
+    pub fn begin(self: &Arc<Self>, tenant: Tenant) -> Result<ArrivingBody, Failure> {
+        let _permit = self.limiter.try_acquire(tenant)?;
+        let tenant = tenant.id();
+        let began = Instant::now();
         let mut requests = self.requests.lock();
         let number = requests.next_number;
         requests.next_number += 1;
@@ -230,7 +231,8 @@ mod tests {
     }
 
     fn begin(bodies: &Arc<Bodies>, user: u64) -> ArrivingBody {
-        bodies.begin(Share { account: if user == 0 { 0 } else { 99 }, user }).unwrap()
+        let name = if user == 0 { String::new() } else { format!("user{user}") };
+        bodies.begin(Tenant::of_user(name.as_bytes())).unwrap()
     }
 
     #[tokio::test(start_paused = true)]

@@ -34,7 +34,7 @@ operations! {
         };
     "Access/FollowAudit": v1::FollowAuditRequest => stream v1::FollowAuditResponse, Need::LocalRight(Action::Audit),
         |front, context, request| {
-            let (permit, (messages, stream)) = (front.capacity.audit_subscribers.admit(context.share)?, mpsc::channel(1));
+            let (permit, (messages, stream)) = (front.capacity.audit_subscribers.try_acquire(context.tenant)?, mpsc::channel(1));
             let (audit, stopping, caller) = (front.audit.clone(), front.stopping.clone(), context.caller.clone());
             tokio::spawn(async move {
                 let outcome = stopping.or(audit.follow(&caller, request, &messages)).await;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use cirrus_access::Action;
 use cirrus_history::{ClusterRestore, RestoreProgress};
+use cirrus_limiter::Permit;
 use cirrus_proto::v1::{self, RestoreRequest, RestoreResponse};
 use tokio::sync::mpsc;
 
-use crate::admission::Permit;
 use crate::authorization::Need;
 use crate::streams::{Messages, Stopping, messages_of};
 
@@ -27,7 +27,7 @@ operations! {
     "Backups/Restore": v1::RestoreRequest => stream v1::RestoreResponse, Need::Right(Action::Backup),
         |front, context, request| {
             front.node.cluster().check_speaks_for_cluster()?;
-            let permit = front.capacity.restores.admit(context.share)?;
+            let permit = front.capacity.restores.try_acquire(context.tenant)?;
             Ok(start_restore(front.node.cluster_restore().clone(), front.stopping.clone(), permit, request))
         };
 }

@@ -12,7 +12,7 @@ operations! {
         |front, context, request| {
             front.node.cluster().check_speaks_for_cluster()?;
             // Clients need the plain status to route their requests, so that is free. Details count for a token's user.
-            if request.scope() != v1::StatusScope::Unspecified && context.share.user != 0 {
+            if request.scope() != v1::StatusScope::Unspecified && context.tenant.user_id() != 0 {
                 charge_own_user(front.node.evaluators(), context).await?;
             }
             let mut status = front.node.surveyor().status_in(request.scope()).await;
@@ -27,14 +27,14 @@ operations! {
         |front, context, request| {
             let action = if request.library.is_empty() { Action::Cluster } else { Action::Upload };
             front.authorizer.check_method(&context.caller, context.method, Need::LocalRightToLook(action)).await?;
-            let _permit = front.capacity.metrics.admit(context.share)?;
+            let _permit = front.capacity.metrics.try_acquire(context.tenant)?;
             front.recent_metrics.get(request).await
         };
     "Cluster/Verify": v1::VerifyRequest => stream v1::VerifyResponse, Need::Right(Action::Cluster),
         |front, context, request| {
             front.node.cluster().check_speaks_for_cluster()?;
             let plan = verification::Plan::of(request, front.node.router().shard_map()?.shard_count())?;
-            Ok(verification::start(front.node.verifier(), &front.stopping, front.capacity.verifications.admit(context.share)?, plan))
+            Ok(verification::start(front.node.verifier(), &front.stopping, front.capacity.verifications.try_acquire(context.tenant)?, plan))
         };
     "Cluster/InitCluster": v1::InitClusterRequest => one v1::InitClusterResponse, Need::RightOrFirstAdministrator(Action::Cluster),
         |front, _context, request| front.node.membership().init_cluster(request).await;

@@ -7,13 +7,13 @@ use std::time::Duration;
 use cirrus_access::{Action, Resource, needs};
 use cirrus_evaluator::Running;
 use cirrus_history::UserRestore;
+use cirrus_limiter::Permit;
 use cirrus_machine::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{self, RestoreUsersRequest, RestoreUsersResponse};
 use prost::Message as _;
 use tokio::sync::mpsc;
 
-use crate::admission::Permit;
 use crate::authorization::Need;
 use crate::context::RequestContext;
 use crate::frontend::Frontend;
@@ -46,7 +46,7 @@ operations! {
     "History/RestoreUsers": v1::RestoreUsersRequest => stream v1::RestoreUsersResponse, Need::Right(Action::Backup),
         |front, context, request| {
             front.node.cluster().check_speaks_for_cluster()?;
-            let permit = front.capacity.past.admit(context.share)?;
+            let permit = front.capacity.past.try_acquire(context.tenant)?;
             Ok(start_restore(front.node.user_restore().clone(), front.stopping.clone(), permit, request))
         };
 }
@@ -66,7 +66,7 @@ async fn begin_read(
     let meter = Meter::new(front.node.evaluators(), &context.caller, resource.user().unwrap_or_default());
     // A user who waits for its debt to be paid holds none of the few permits meanwhile.
     let running = meter.enter(context.deadline).await?;
-    Ok((meter, (running, front.capacity.past.admit(context.share)?)))
+    Ok((meter, (running, front.capacity.past.try_acquire(context.tenant)?)))
 }
 
 fn start_restore(

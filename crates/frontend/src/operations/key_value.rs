@@ -38,19 +38,20 @@ operations! {
         };
     "KeyValue/Scan": v1::ScanRequest => finite v1::ScanResponse, Need::Data,
         |front, context, request| {
-            let (permit, metrics) = (front.capacity.scans.admit(context.share)?, &<v1::ScanRequest as super::Operation>::method().metrics);
+            let permit = front.capacity.scans.try_acquire(context.tenant)?;
+            let metrics = &<v1::ScanRequest as super::Operation>::method().metrics;
             front.scans.start(context, permit, metrics, request)
         };
     "KeyValue/Watch": v1::WatchRequest => stream v1::WatchResponse, Need::Data,
         |front, context, request| {
-            let permit = front.capacity.watchers.admit(context.share)?;
+            let permit = front.capacity.watchers.try_acquire(context.tenant)?;
             front.watchers.watch(context, permit, request).await
         };
     "KeyValue/Pipeline": Pipeline => stream v1::PipelineResponse, Need::Data,
         |front, context, Pipeline(requests)| {
             front.node.cluster().check_speaks_for_cluster()?;
-            front.pipelines.open(context, front.capacity.pipelines.admit(context.share)?, requests)
+            front.pipelines.open(context, front.capacity.pipelines.try_acquire(context.tenant)?, requests)
         };
     "Changes/Follow": v1::FollowRequest => stream v1::FollowResponse, Need::Data,
-        |front, context, request| front.watchers.follow(context, front.capacity.watchers.admit(context.share)?, request, true).await;
+        |front, context, request| front.watchers.follow(context, front.capacity.watchers.try_acquire(context.tenant)?, request, true).await;
 }

@@ -25,7 +25,7 @@ operations! {
         |front, context, request| front.node.definitions().lint_library(request, context.deadline).await;
     "Procedures/TestLibrary": v1::TestLibraryRequest => one v1::TestLibraryResponse, Need::Right(Action::Upload),
         |front, context, request| {
-            let _permit = front.capacity.library_tests.admit(context.share)?;
+            let _permit = front.capacity.library_tests.try_acquire(context.tenant)?;
             front.stopping.or(library_tests::run(front.node.definitions(), front.limits(), request, context.deadline)).await
         };
     "Procedures/ActivateLibrary": v1::ActivateLibraryRequest => one v1::ActivateLibraryResponse, Need::Right(Action::Upload),
@@ -53,7 +53,7 @@ operations! {
     "Procedures/FollowLogs": v1::FollowLogsRequest => stream v1::FollowLogsResponse, Need::Right(Action::Upload),
         |front, context, request| {
             front.node.cluster().check_speaks_for_cluster()?;
-            let permit = front.capacity.log_subscribers.admit(context.share)?;
+            let permit = front.capacity.log_subscribers.try_acquire(context.tenant)?;
             logs::follow(front.node.calls(), &front.authorizer, &front.stopping, context, permit, request)
         };
     "Procedures/KillCall": v1::KillCallRequest => one v1::KillCallResponse, Need::Right(Action::Upload),

@@ -35,12 +35,15 @@ operations! {
             answer_of!(query_result::Kind::SqlQuery, routed)
         };
     "Sql/QueryStream": v1::SqlQueryStreamRequest => stream v1::SqlQueryStreamResponse, Need::Data,
-        |front, context, request| front.database_streams.start(context, front.capacity.query_streams.admit(context.share)?, request).await;
+        |front, context, request| {
+            let permit = front.capacity.query_streams.try_acquire(context.tenant)?;
+            front.database_streams.start(context, permit, request).await
+        };
     "Sql/Run": v1::SqlRunRequest => routed v1::SqlRunResponse, Need::Data,
         |front, context, request| run_on_connection(front, context, request).await;
     "Sql/QueryAll": v1::SqlQueryAllRequest => stream v1::SqlQueryAllResponse, Need::Data,
         |front, context, request| {
-            let permit = front.capacity.fleet_queries.admit(context.share)?;
+            let permit = front.capacity.fleet_queries.try_acquire(context.tenant)?;
             fleet::start(front.node.cluster(), &front.shards, &front.stopping, permit, context, request)
         };
     "Sql/Remove": v1::SqlRemoveRequest => routed v1::SqlRemoveResponse, Need::Data,
@@ -58,7 +61,7 @@ operations! {
             front.node.databases().list_databases(Principal::Client(&context.caller), request, context.deadline).await
         };
     "Sql/Export": v1::SqlExportRequest => stream v1::SqlExportResponse, Need::Data,
-        |front, context, request| front.database_streams.start(context, front.capacity.exports.admit(context.share)?, request).await;
+        |front, context, request| front.database_streams.start(context, front.capacity.exports.try_acquire(context.tenant)?, request).await;
     "Sql/Import": Import => one v1::SqlImportResponse, Need::Data,
         |front, context, Import(messages)| {
             let limits = *front.sql_limits();
@@ -68,7 +71,7 @@ operations! {
         |front, context, request| front.node.definitions().put_schema(request, context.deadline).await;
     "Sql/TrySchema": v1::SqlTrySchemaRequest => one v1::SqlTrySchemaResponse, Need::Right(Action::Schema),
         |front, context, request| {
-            let _permit = front.capacity.migrations.admit(context.share)?;
+            let _permit = front.capacity.migrations.try_acquire(context.tenant)?;
             front.node.rollouts().try_schema(request, context.long_deadline(&front.shards.deadlines())).await
         };
     "Sql/ChangeRollout": v1::SqlChangeRolloutRequest => one v1::SqlChangeRolloutResponse, Need::Right(Action::Schema),
@@ -80,7 +83,10 @@ operations! {
     "Sql/SchemaStatus": v1::SqlSchemaStatusRequest => one v1::SqlSchemaStatusResponse, Need::Right(Action::Schema),
         |front, context, request| front.node.definitions().schema_status(request, context.deadline).await;
     "Sql/MigrateDatabases": v1::SqlMigrateDatabasesRequest => stream v1::SqlMigrateDatabasesResponse, Need::Right(Action::Schema),
-        |front, context, request| migration::start(front.node.definitions(), front.capacity.migrations.admit(context.share)?, request);
+        |front, context, request| {
+            let permit = front.capacity.migrations.try_acquire(context.tenant)?;
+            migration::start(front.node.definitions(), permit, request)
+        };
     "Sql/PutSphivedbSettings": v1::SqlPutSphivedbSettingsRequest => one v1::SqlPutSphivedbSettingsResponse, Need::Right(Action::Schema),
         |front, context, request| front.node.definitions().put_sphivedb_settings(request, context.deadline).await;
 }

@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use cirrus_access::{Action, Resource};
 use cirrus_cluster::Queued;
+use cirrus_limiter::Permit;
 use cirrus_proto::internal::v1::{Caller, Command, Query, query, query_result, reply};
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{PipelineRequest, PipelineResponse};
@@ -31,7 +32,6 @@ use self::lane::Runner;
 use self::stream::{Bounds, Job, OpenPipeline, Outcome, Routing};
 pub(crate) use self::translate::METRICS;
 use self::translate::{Operation, ordered_read, response_of_ordered_read, response_of_reply};
-use crate::admission::Permit;
 use crate::context::RequestContext;
 use crate::forwarder::{Forwarder, Opening};
 use crate::settings::Settings;

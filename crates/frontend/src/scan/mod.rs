@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_access::{Action, Resource, needs};
 use cirrus_evaluator::Claim;
+use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_proto::internal::v1::{Query, ShardScan, ShardScanResult, query, query_result};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{ScanRequest, ScanResponse, SlotRange};
@@ -22,7 +23,6 @@ use tracing::Instrument as _;
 
 use self::merge::{Merge, PageSize, PageSource};
 use self::range::KeyRange;
-use crate::admission::{Admission, Permit, Share};
 use crate::context::RequestContext;
 use crate::observation::MethodMetrics;
 use crate::shards::{Shards, check_consistency, mismatched_reply};
@@ -48,14 +48,14 @@ pub(crate) struct Scans {
 #[derive(Clone)]
 struct ReadAhead {
     queue: Arc<Semaphore>,
-    shares: Admission,
+    shares: Limiter,
 }
 
 impl ReadAhead {
-    async fn acquire(&self, share: Share) -> (Option<Permit>, Option<OwnedSemaphorePermit>) {
+    async fn acquire(&self, tenant: Tenant) -> (Option<Permit>, Option<OwnedSemaphorePermit>) {
         let mut own = None;
-        while share != Share::NONE && own.is_none() {
-            own = self.shares.admit(share).ok();
+        while tenant != Tenant::NONE && own.is_none() {
+            own = self.shares.try_acquire(tenant).ok();
             if own.is_none() {
                 tokio::time::sleep(SHARE_POLL).await;
             }
@@ -64,8 +64,8 @@ impl ReadAhead {
     }
 
     /// Whether another scan may be waiting for this one's permit.
-    fn is_scarce(&self, share: Share) -> bool {
-        self.queue.available_permits() == 0 || (share != Share::NONE && self.shares.admit(share).is_err())
+    fn is_scarce(&self, tenant: Tenant) -> bool {
+        self.queue.available_permits() == 0 || (tenant != Tenant::NONE && self.shares.try_acquire(tenant).is_err())
     }
 }
 
@@ -87,7 +87,7 @@ impl Scans {
     pub(crate) fn new(shards: &Arc<Shards>) -> Scans {
         let ahead = ReadAhead {
             queue: Arc::new(Semaphore::new(SCANS_AHEAD)),
-            shares: Admission::new("scans reading ahead", SCANS_AHEAD),
+            shares: Limiter::with_metric("scans reading ahead", SCANS_AHEAD),
         };
         Scans { shards: shards.clone(), ahead }
     }
@@ -102,7 +102,7 @@ impl Scans {
     ) -> Result<Messages<ScanResponse>, Failure> {
         let (merge, (pages, stream)) = (self.prepare(context, request)?, mpsc::channel(1));
         let span = tracing::debug_span!("request", rpc = context.method);
-        tokio::spawn(send_pages(merge, pages, (self.ahead.clone(), context.share), metrics, permit).instrument(span));
+        tokio::spawn(send_pages(merge, pages, (self.ahead.clone(), context.tenant), metrics, permit).instrument(span));
         Ok(messages_of(stream))
     }
 
@@ -143,7 +143,7 @@ impl Scans {
 async fn send_pages(
     mut merge: Merge<ShardPages>,
     pages: mpsc::Sender<Result<ScanResponse, Failure>>,
-    (ahead, share): (ReadAhead, Share),
+    (ahead, tenant): (ReadAhead, Tenant),
     metrics: &'static MethodMetrics,
     _permit: Permit,
 ) {
@@ -162,10 +162,10 @@ async fn send_pages(
         // This fails if the client has left.
         let Ok(slot) = slot else { return };
         if permit.is_none() {
-            permit = Some(ahead.acquire(share).await);
+            permit = Some(ahead.acquire(tenant).await);
         }
         let page = merge.next_page().await;
-        if ahead.is_scarce(share) {
+        if ahead.is_scarce(tenant) {
             merge.release();
             permit = None;
         }

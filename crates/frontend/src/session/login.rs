@@ -1,11 +1,12 @@
 //! Shows a connection's certificate, password or token to the frontend.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use cirrus_limiter::Tenant;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_tls::Certificate;
 
-use crate::{Authenticated, Credentials, Frontend, Share};
+use crate::{Authenticated, Credentials, Frontend};
 
 /// What a listener knows about a connection. The defaults describe one without TLS.
 pub trait Transport: Sync {
@@ -20,7 +21,7 @@ pub trait Transport: Sync {
     }
 
     /// Learns whose connection this is.
-    fn authenticated(&self, _share: Share) {}
+    fn authenticated(&self, _tenant: Tenant) {}
 }
 
 impl Transport for () {}
@@ -41,7 +42,7 @@ pub(super) async fn log_in(
     frontend
         .authenticate(&Login(transport, header), protocol)
         .await
-        .inspect(|client| transport.authenticated(client.share()))
+        .inspect(|client| transport.authenticated(client.tenant()))
 }
 
 impl Credentials for Login<'_> {

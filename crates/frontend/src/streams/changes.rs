@@ -12,6 +12,7 @@ use cirrus_access::{Action, Resource, needs};
 use cirrus_cluster::ClusterView;
 use cirrus_evaluator::Evaluators;
 use cirrus_history::{ChangeFeed, Subscription};
+use cirrus_limiter::Permit;
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::follow_request::Start;
@@ -22,7 +23,6 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use super::{Messages, Stopping};
-use crate::admission::Permit;
 use crate::authorization::Authorizer;
 use crate::context::RequestContext;
 use crate::metering::Meter;
@@ -195,7 +195,7 @@ impl Watchers {
         let meter = Meter::new(&self.evaluators, &watched.caller, watched.resource().user().unwrap_or_default());
         drop(meter.enter(context.deadline).await?);
         let answers = context.origin.as_ref().map(|origin| origin.answers.clone());
-        let tenant = context.share.tenant();
+        let tenant = context.tenant.id();
         let has_room = Box::new(move || answers.as_ref().is_none_or(|answers| answers.has_room_for_change(tenant)));
         let opening = meter.measure_future(self.feed.follow(request, has_databases, watched.holder_of(), has_room));
         let opening = tokio::time::timeout(self.opening_timeout, opening);

@@ -10,6 +10,7 @@ use cirrus_access::needs::{self, Check};
 use cirrus_access::{Action, Resource};
 use cirrus_cluster::{Databases, Route};
 use cirrus_evaluator::{Evaluators, export_database};
+use cirrus_limiter::Permit;
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::limits::{Limits, SqlLimits};
@@ -24,7 +25,6 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Messages, messages_of};
-use crate::admission::Permit;
 use crate::context::RequestContext;
 use crate::forwarder::{BrokenStream, Forwarder, Opening, PeerMessages};
 use crate::metering::Meter;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use cirrus_access::{Resource, needs};
 use cirrus_cluster::ClusterView;
 use cirrus_evaluator::databases::{result_sets, results, statements};
+use cirrus_limiter::Permit;
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::{
     Caller, Query, SqlListRange, SqlShardQuery, SqlShardQueryResult, SqlUserResult, query, query_result,
@@ -20,7 +21,6 @@ use tokio::time::Instant;
 
 use super::column_sample::{ColumnSample, are_alike};
 use super::{Messages, Stopping, messages_of};
-use crate::admission::Permit;
 use crate::context::RequestContext;
 use crate::metering::Meter;
 use crate::shards::{Shards, check_consistency, mismatched_reply};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use cirrus_access::{Action, needs};
 use cirrus_cluster::Databases;
 use cirrus_evaluator::databases::database_id;
+use cirrus_limiter::Limiter;
 use cirrus_machine::threads;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlImportRequest, SqlImportResponse};
@@ -13,7 +14,6 @@ use futures::TryStreamExt as _;
 use tokio::time::{Instant, timeout_at};
 
 use super::Messages;
-use crate::admission::Admission;
 use crate::context::RequestContext;
 use crate::memory::bodies::time_allowed;
 use crate::metering::Meter;
@@ -22,7 +22,7 @@ use crate::shards::Shards;
 pub(crate) async fn run(
     shards: &Shards,
     databases: &Arc<Databases>,
-    imports: &Admission,
+    imports: &Limiter,
     limits: SqlLimits,
     context: &RequestContext,
     mut messages: Messages<SqlImportRequest>,
@@ -40,7 +40,7 @@ pub(crate) async fn run(
     // A user who is above its quota, or in debt, must not make the node receive and convert a file. The first stored part will count.
     let meter = Meter::new(shards.evaluators(), &context.caller, &database.user);
     meter.enter(deadline).await?.refund();
-    let (permit, began) = (imports.admit(context.share)?, Instant::now());
+    let (permit, began) = (imports.try_acquire(context.tenant)?, Instant::now());
     let (mut file, mut chunk) = (Vec::new(), chunk);
     loop {
         let bytes = file.len() + chunk.len();

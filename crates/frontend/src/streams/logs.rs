@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use cirrus_access::{Action, Resource};
 use cirrus_cluster::Calls;
+use cirrus_limiter::Permit;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{FollowLogsRequest, FollowLogsResponse, LogLevel};
 use futures::stream;
 use tokio::sync::mpsc;
 
 use super::{Messages, Stopping};
-use crate::admission::Permit;
 use crate::authorization::Authorizer;
 use crate::context::RequestContext;
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use cirrus_cluster::{Definitions, MigrationProgress};
+use cirrus_limiter::Permit;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{SqlMigrateDatabasesRequest, SqlMigrateDatabasesResponse};
 use futures::FutureExt as _;
 use tokio::sync::mpsc;
 
 use super::{Messages, messages_of};
-use crate::admission::Permit;
 
 const RATE_DEFAULT: u32 = 100;
 const RATE_MAX: u32 = 10_000;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_cluster::Verifier;
+use cirrus_limiter::Permit;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{VerifyOutcome, VerifyRequest, VerifyResponse};
 use tokio::sync::mpsc;
 
 use super::{Messages, Stopping, messages_of};
-use crate::admission::Permit;
 
 /// Default rate at which each replica is read, in bytes of keys and values per second. This takes a few percent of a processor.
 const RATE_DEFAULT: u64 = 64 * 1024 * 1024;

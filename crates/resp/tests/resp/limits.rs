@@ -23,7 +23,7 @@ async fn a_malformed_request_gets_an_error_and_ends_its_connection() -> Result<(
         client.expect("", &format!("-ERR Protocol error: {problem}")).await?;
         assert_eq!(client.read().await.unwrap_err().to_string(), "the connection is closed");
     }
-    assert_eq!(node.reserved_bytes.load(Relaxed), 0);
+    assert_eq!(node.buffers.in_use(), 0);
     Ok(())
 }
 
@@ -63,7 +63,7 @@ async fn a_subscriber_that_never_reads_is_disconnected() -> Result<()> {
     for _ in 0..300 {
         publisher.call(&format!("PUBLISH c {message}")).await?;
         reader.expect("", "[message c xxx…").await?;
-        assert!(node.reserved_bytes.load(Relaxed) < 16 << 20);
+        assert!(node.buffers.in_use() < 16 << 10);
     }
     publisher.expect("PUBSUB NUMSUB c", "[c 1]").await
 }

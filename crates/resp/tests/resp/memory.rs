@@ -7,11 +7,12 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use cirrus_engine::{AnyKey, MemoryView, Moment, ShardHead, Transaction, Value};
+use cirrus_limiter::{Limiter, Tenant};
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, v1};
 use cirrus_redis::{Pace, Runner};
-use cirrus_resp::{Backend, Login, Permit, Service, Settings};
+use cirrus_resp::{Backend, Login, Service, Settings};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
@@ -31,23 +32,15 @@ pub(crate) struct Node {
     shard: Arc<Mutex<Shard>>,
     caller: Caller,
     pub(crate) requests: Arc<AtomicUsize>,
-    pub(crate) reserved_bytes: Arc<AtomicUsize>,
-}
-
-struct Reserved(Arc<AtomicUsize>, usize);
-
-impl Drop for Reserved {
-    fn drop(&mut self) {
-        self.0.fetch_sub(self.1, Relaxed);
-    }
+    pub(crate) buffers: Limiter,
 }
 
 impl Node {
     pub(crate) fn new() -> Node {
         let service =
             Service::new(Settings { is_cluster: false, port_offset: 0, transfer_timeout: Duration::from_secs(600) });
-        let (shard, caller, requests, reserved_bytes) = Default::default();
-        Node { service, shard, caller, requests, reserved_bytes }
+        let (shard, caller, requests) = Default::default();
+        Node { service, shard, caller, requests, buffers: Limiter::new("KiB", 1 << 20) }
     }
 
     pub(crate) fn accept(&self, stream: Box<dyn cirrus_machine::Stream>) {
@@ -90,9 +83,12 @@ impl Backend for Node {
         UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
     }
 
-    fn reserve(&self, bytes: usize) -> Result<Permit, Failure> {
-        self.reserved_bytes.fetch_add(bytes, Relaxed);
-        Ok(Box::new(Reserved(self.reserved_bytes.clone(), bytes)))
+    fn tenant(&self) -> Tenant {
+        Tenant::of_user(&self.caller.only_user)
+    }
+
+    fn buffers(&self) -> &Limiter {
+        &self.buffers
     }
 
     fn measure(&self, work: &mut dyn FnMut()) {

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use cirrus_frontend::trace::TraceParent;
-use cirrus_frontend::{Admission, Authenticated, Frontend, Peer, RequestHead, Share};
+use cirrus_frontend::{Authenticated, Frontend, Peer, RequestHead};
+use cirrus_limiter::{Limiter, Tenant};
 use cirrus_proto::{CLUSTER_METADATA, FORWARDED_METADATA, Failure};
 use futures::FutureExt as _;
 use hashbrown::HashMap;
@@ -36,7 +37,7 @@ const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 /// All gRPC services.
 pub(crate) struct Dispatcher {
     frontend: Arc<Frontend>,
-    open_streams: Admission,
+    open_streams: Limiter,
     transit: Arc<Transit>,
     methods: HashMap<String, Method>,
     /// The services outside `cirrus.v1`.
@@ -76,7 +77,7 @@ impl Dispatcher {
             .add_service(reflection().build_v1alpha()?);
         Ok(Dispatcher {
             frontend: frontend.clone(),
-            open_streams: Admission::new("health watches and reflection streams", OPEN_STREAMS_MAX),
+            open_streams: Limiter::with_metric("health watches and reflection streams", OPEN_STREAMS_MAX),
             transit,
             methods: methods::all(),
             others: others.prepare(),
@@ -140,7 +141,7 @@ impl Dispatcher {
 
     fn peer(&self, shown: &HeaderCredentials<'_>, peer: Peer, path: &str) -> Result<Sender, Failure> {
         self.frontend.authenticate_peer(shown, peer, path)?;
-        shown.1.inspect(|connection| connection.belongs_to(Share::NONE));
+        shown.1.inspect(|connection| connection.belongs_to(Tenant::NONE));
         Ok(Sender::Peer)
     }
 
@@ -151,9 +152,9 @@ impl Dispatcher {
         }
         let (method, client) = match (self.methods.get(request.uri().path()), client) {
             (Some(method), Some(client)) => (method, client),
-            (_, client) => return self.dispatch_other(client.as_ref().map(Authenticated::share), info, request),
+            (_, client) => return self.dispatch_other(client.as_ref().map(Authenticated::tenant), info, request),
         };
-        let (headers, share) = (request.headers(), client.share());
+        let (headers, tenant) = (request.headers(), client.tenant());
         check_encoding(headers)?;
         let head = RequestHead {
             client,
@@ -162,24 +163,29 @@ impl Dispatcher {
             origin: info.origin(),
             trace: TraceParent::read(|name| headers.get(name)?.to_str().ok()),
         };
-        let body = RequestBody::new(request.into_body(), self.frontend.bodies().clone(), share, method.expected);
+        let body = RequestBody::new(request.into_body(), self.frontend.bodies().clone(), tenant, method.expected);
         let (frontend, message_bytes_max) = (self.frontend.clone(), method.message_bytes_max);
         Ok((method.serve)(Call { frontend, head, body: CallBody::Arriving(body), message_bytes_max }))
     }
 
-    /// Passes a request to tonic's router, which also refuses unknown methods. Without a share, it comes from another node.
-    fn dispatch_other(&self, share: Option<Share>, info: RequestInfo, mut request: Request) -> Result<Pending, Status> {
+    /// Passes a request to tonic's router, which also refuses unknown methods. Without a tenant, it comes from another node.
+    fn dispatch_other(
+        &self,
+        tenant: Option<Tenant>,
+        info: RequestInfo,
+        mut request: Request,
+    ) -> Result<Pending, Status> {
         let path = request.uri().path();
-        let expected = match share {
+        let expected = match tenant {
             None => Expected::FromPeer,
             Some(_) if path.ends_with("/ServerReflectionInfo") => Expected::Stream,
             Some(_) => Expected::One,
         };
         let is_open_stream = path.starts_with("/grpc.") && !path.ends_with("/Check");
-        let permit = is_open_stream.then(|| self.open_streams.admit(Share::NONE)).transpose()?;
+        let permit = is_open_stream.then(|| self.open_streams.try_acquire(Tenant::NONE)).transpose()?;
         request.extensions_mut().insert(info);
-        let (bodies, share) = (self.frontend.bodies().clone(), share.unwrap_or(Share::NONE));
-        let answer = self.others.clone().call(request.map(|body| RequestBody::new(body, bodies, share, expected)));
+        let (bodies, tenant) = (self.frontend.bodies().clone(), tenant.unwrap_or(Tenant::NONE));
+        let answer = self.others.clone().call(request.map(|body| RequestBody::new(body, bodies, tenant, expected)));
         Ok(Box::pin(answer.map(|Ok(answer)| {
             Ok(answer.map(|body| match permit {
                 None => AnswerBody::Stream(body),
@@ -202,7 +208,7 @@ pub(super) fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
 fn claim_connection(shown: &HeaderCredentials<'_>, client: &Authenticated) {
     if let Some(connection) = shown.1 {
         let is_nodes = client.is_node() || connection.certificate().is_some_and(|own| own.node_id().is_some());
-        connection.belongs_to(if is_nodes { Share::NONE } else { client.share() });
+        connection.belongs_to(if is_nodes { Tenant::NONE } else { client.tenant() });
     }
 }
 

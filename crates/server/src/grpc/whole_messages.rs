@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
-use cirrus_frontend::{ArrivingBody, Bodies, SMALL_BODY_BYTES, Share};
+use cirrus_frontend::{ArrivingBody, Bodies, SMALL_BODY_BYTES};
+use cirrus_limiter::Tenant;
 use cirrus_proto::Failure;
 use cirrus_proto::codec::framing::{PREFIX_BYTES, length};
 use http_body::{Body, Frame, SizeHint};
@@ -34,7 +35,7 @@ pub(super) enum Expected {
 pub(super) struct RequestBody {
     body: Incoming,
     bodies: Arc<Bodies>,
-    share: Share,
+    tenant: Tenant,
     expected: Expected,
     /// Counts the request while it is waited for. A small one that arrives together with its headers never gets this far.
     arriving: Option<ArrivingBody>,
@@ -60,10 +61,10 @@ struct Splitter {
 }
 
 impl RequestBody {
-    pub(super) fn new(body: Incoming, bodies: Arc<Bodies>, share: Share, expected: Expected) -> Self {
+    pub(super) fn new(body: Incoming, bodies: Arc<Bodies>, tenant: Tenant, expected: Expected) -> Self {
         let bytes_max = if expected == Expected::FromPeer { usize::MAX } else { MESSAGE_BYTES_MAX };
         let messages = Splitter { bytes_max, ..Splitter::default() };
-        RequestBody { body, bodies, share, expected, arriving: None, uncounted: 0, messages }
+        RequestBody { body, bodies, tenant, expected, arriving: None, uncounted: 0, messages }
     }
 
     fn take(&mut self, part: Bytes) -> Result<(), Failure> {
@@ -85,7 +86,7 @@ impl RequestBody {
     fn count(&mut self) -> Result<(), Failure> {
         let arriving = match &mut self.arriving {
             Some(arriving) => arriving,
-            none => none.insert(self.bodies.begin(self.share)?),
+            none => none.insert(self.bodies.begin(self.tenant)?),
         };
         if self.uncounted > 0 {
             arriving.add(std::mem::take(&mut self.uncounted));

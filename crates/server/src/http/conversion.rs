@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_frontend::{Authenticated, Frontend, Permit};
+use cirrus_frontend::{Authenticated, Frontend};
+use cirrus_limiter::Permit;
 use cirrus_proto::Failure;
 
 /// An answer takes up to about this many times its size as JSON.

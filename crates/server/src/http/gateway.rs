@@ -7,7 +7,8 @@ use axum::extract::connect_info::ConnectInfo;
 use axum::http::{HeaderMap, Uri};
 use bytes::Bytes;
 use cirrus_frontend::trace::TraceParent;
-use cirrus_frontend::{Admission, Frontend, RequestHead};
+use cirrus_frontend::{Frontend, RequestHead};
+use cirrus_limiter::Limiter;
 use cirrus_proto::{Failure, Reason};
 
 use super::hosts::HttpHosts;
@@ -18,7 +19,7 @@ use crate::listener::HeaderCredentials;
 pub(crate) struct Gateway {
     frontend: OnceLock<Arc<Frontend>>,
     hosts: HttpHosts,
-    requests: Admission,
+    requests: Limiter,
 }
 
 /// A complete request of a known client, which no web page from another site has sent.
@@ -34,7 +35,7 @@ impl Gateway {
     /// `requests_max` must be below the listener's maximum number of connections. Otherwise, clients that wait for their answers could
     /// occupy all connections, and probes would fail.
     pub(crate) fn new(hosts: HttpHosts, requests_max: usize) -> Gateway {
-        Gateway { frontend: OnceLock::new(), hosts, requests: Admission::new("http", requests_max) }
+        Gateway { frontend: OnceLock::new(), hosts, requests: Limiter::with_metric("http", requests_max) }
     }
 
     /// Lets requests in, once the node has started.
@@ -56,9 +57,9 @@ impl Gateway {
             self.frontend.get().ok_or_else(|| Failure::new(Reason::NotReady, "the node is starting"))?.clone();
         let client =
             frontend.authenticate(&HeaderCredentials(&parts.headers, Some(connection)), parts.uri.path()).await?;
-        *connection.permit.lock() = Some(self.requests.admit(client.share())?);
-        connection.belongs_to(client.share());
-        let body = whole_bodies::read(body, bytes_max(&frontend), frontend.bodies(), client.share()).await?;
+        *connection.permit.lock() = Some(self.requests.try_acquire(client.tenant())?);
+        connection.belongs_to(client.tenant());
+        let body = whole_bodies::read(body, bytes_max(&frontend), frontend.bodies(), client.tenant()).await?;
         connection.received_request();
         let trace = TraceParent::read(|name| parts.headers.get(name)?.to_str().ok());
         let head =

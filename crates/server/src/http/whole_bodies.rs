@@ -7,7 +7,8 @@ use std::task::{Poll, ready};
 
 use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
-use cirrus_frontend::{Bodies, Share};
+use cirrus_frontend::Bodies;
+use cirrus_limiter::Tenant;
 use cirrus_proto::{Failure, Reason};
 use futures::Stream as _;
 
@@ -19,7 +20,7 @@ const PART_BYTES: usize = 16 * 1024;
 /// # Errors
 /// VALUE_TOO_LARGE if the body is too long, DEADLINE_EXCEEDED if it is too slow, TOO_MANY_REQUESTS or SHARE_EXCEEDED if there is no room
 /// for it, and INVALID_FIELD if reading it fails.
-pub(super) async fn read(body: Body, bytes_max: usize, bodies: &Arc<Bodies>, share: Share) -> Result<Bytes, Failure> {
+pub(super) async fn read(body: Body, bytes_max: usize, bodies: &Arc<Bodies>, tenant: Tenant) -> Result<Bytes, Failure> {
     if body.is_end_stream() {
         return Ok(Bytes::new());
     }
@@ -30,7 +31,7 @@ pub(super) async fn read(body: Body, bytes_max: usize, bodies: &Arc<Bodies>, sha
     if body.size_hint().lower() > bytes_max as u64 {
         return too_long();
     }
-    let mut arriving = bodies.begin(share)?;
+    let mut arriving = bodies.begin(tenant)?;
     let mut parts = body.into_data_stream();
     // A single growing buffer would take up to twice as much memory.
     let mut whole: Vec<Vec<u8>> = Vec::new();

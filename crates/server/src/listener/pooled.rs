@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use cirrus_frontend::{Share, Transport};
+use cirrus_frontend::Transport;
+use cirrus_limiter::Tenant;
 use cirrus_machine::Stream;
 use cirrus_tls::{Certificate, Tls};
 use futures::StreamExt as _;
@@ -33,7 +34,7 @@ impl Transport for ConnectionState {
         ConnectionState::certificate(self)
     }
 
-    fn authenticated(&self, share: Share) {
-        self.belongs_to(share);
+    fn authenticated(&self, tenant: Tenant) {
+        self.belongs_to(tenant);
     }
 }

@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use cirrus_frontend::{Answers, ConnectionAnswers, Origin, Permit, Share};
+use cirrus_frontend::{Answers, ConnectionAnswers, Origin};
+use cirrus_limiter::{Permit, Tenant};
 use cirrus_tls::{Certificate, Certified};
 use parking_lot::Mutex;
 
@@ -36,7 +37,7 @@ pub(crate) struct ConnectionState {
     pub(crate) tls: OnceLock<Option<Certified>>,
     /// The client's address.
     pub(crate) peer: OnceLock<std::net::SocketAddr>,
-    /// The share of the last request's caller.
+    /// The tenant of the last request's caller.
     account: AtomicU64,
     user: AtomicU64,
     /// The permit of the running request, with HTTP/1.
@@ -90,14 +91,14 @@ impl ConnectionState {
         Origin { answers: self.waiting.clone(), number }
     }
 
-    pub(super) fn share(&self) -> Share {
-        Share { account: self.account.load(Ordering::Relaxed), user: self.user.load(Ordering::Relaxed) }
+    pub(super) fn tenant(&self) -> Tenant {
+        Tenant::from_ids(self.account.load(Ordering::Relaxed), self.user.load(Ordering::Relaxed))
     }
 
     /// Records that a request was authenticated. Until then, the connection makes way for others, so strangers cannot take all slots.
-    pub(crate) fn belongs_to(&self, share: Share) {
-        self.account.store(share.account, Ordering::Relaxed);
-        self.user.store(share.user, Ordering::Relaxed);
+    pub(crate) fn belongs_to(&self, tenant: Tenant) {
+        self.account.store(tenant.account_id(), Ordering::Relaxed);
+        self.user.store(tenant.user_id(), Ordering::Relaxed);
         if self.phase.load(Ordering::Relaxed) == phase::OPENING {
             self.received_request();
         }

@@ -15,7 +15,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use cirrus_frontend::{Answers, Share};
+use cirrus_frontend::Answers;
+use cirrus_limiter::Tenant;
 use metrics::{Counter, Gauge};
 use nix::sys::socket::{Shutdown, shutdown};
 use tokio::net::TcpStream;
@@ -85,9 +86,9 @@ struct Open {
 fn greedy_tenant(open: &BTreeMap<u64, Open>, amount: impl Fn(&ConnectionState) -> usize) -> Option<u64> {
     let (mut tenants, mut accounts) = (BTreeMap::<(u64, u64), usize>::new(), BTreeMap::<u64, usize>::new());
     for entry in open.values() {
-        let (share, amount) = (entry.state.share(), amount(&entry.state));
-        *tenants.entry((share.account, share.tenant())).or_default() += amount;
-        *accounts.entry(share.account).or_default() += amount;
+        let (tenant, amount) = (entry.state.tenant(), amount(&entry.state));
+        *tenants.entry((tenant.account_id(), tenant.id())).or_default() += amount;
+        *accounts.entry(tenant.account_id()).or_default() += amount;
     }
     let total: usize = accounts.values().sum();
     let is_greedy = |((account, _), own): &((u64, u64), usize)| {
@@ -193,7 +194,7 @@ impl ConnectionTable {
         };
         let never_requested = |state: &ConnectionState| match state.phase.load(Ordering::Relaxed) {
             phase::OPENING => true,
-            phase::BODY => state.share() == Share::NONE,
+            phase::BODY => state.tenant() == Tenant::NONE,
             phase::LINK => state.received.load(Ordering::Relaxed) < LINK_OPENING_BYTES,
             _ => false,
         };
@@ -201,7 +202,7 @@ impl ConnectionTable {
             .or_else(|| oldest(|state| state.phase.load(Ordering::Relaxed) == phase::ANSWERED))
             .or_else(|| {
                 let greedy = greedy_tenant(open, |_| 1)?;
-                open.iter().rfind(|(_, entry)| entry.state.share().tenant() == greedy).map(|(number, _)| *number)
+                open.iter().rfind(|(_, entry)| entry.state.tenant().id() == greedy).map(|(number, _)| *number)
             })
     }
 
@@ -249,7 +250,7 @@ impl ConnectionTable {
             (entry.sent, entry.taken_at) = (sent, now);
         }
         let idle = if self.answers.is_full() { self.timeouts.idle_when_full } else { self.timeouts.idle };
-        let idle = if greedy == Some(state.share().tenant()) { idle.min(self.timeouts.check_interval) } else { idle };
+        let idle = if greedy == Some(state.tenant().id()) { idle.min(self.timeouts.check_interval) } else { idle };
         (now.duration_since(entry.taken_at) >= idle).then_some(Why::Idle)
     }
 

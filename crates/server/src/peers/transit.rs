@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use cirrus_cluster::ClusterView;
-use cirrus_frontend::{Admission, Share};
+use cirrus_limiter::{Limiter, Tenant};
 use cirrus_proto::{CLUSTER_METADATA, Failure, PASS_TO_METADATA, RECEIVER_METADATA, Reason};
 use cirrus_replication::{NodeChannels, Replication, Windows};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -22,7 +22,7 @@ const ONLY_IN_PERSON: [&str; 3] = ["InstallSnapshot", "Greet", "Join"];
 pub(crate) struct Transit {
     cluster: Arc<ClusterView>,
     channels: NodeChannels,
-    admission: Admission,
+    limiter: Limiter,
 }
 
 impl Transit {
@@ -31,7 +31,7 @@ impl Transit {
         Arc::new(Transit {
             cluster: cluster.clone(),
             channels,
-            admission: Admission::new("calls in transit", CALLS_MAX),
+            limiter: Limiter::with_metric("calls in transit", CALLS_MAX),
         })
     }
 
@@ -54,7 +54,7 @@ impl Transit {
         let node_id = to.to_str().ok().and_then(|id| id.parse().ok());
         let node_id =
             node_id.ok_or_else(|| Failure::invalid_field(PASS_TO_METADATA, format!("{to:?} is no node id")))?;
-        let (mut channel, permit) = (self.channels.straight_to(node_id)?, self.admission.admit(Share::NONE)?);
+        let (mut channel, permit) = (self.channels.straight_to(node_id)?, self.limiter.try_acquire(Tenant::NONE)?);
         let broke_off = move |status: Status| format!("node {node_id} broke off: {}", status.message());
         let answer = channel.call(request).await.map_err(|status| {
             Failure::from_status(&status).unwrap_or_else(|| Failure::new(Reason::OutcomeUnknown, broke_off(status)))

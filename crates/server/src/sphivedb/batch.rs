@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_frontend::{Permit, SphivedbCall};
+use cirrus_frontend::SphivedbCall;
+use cirrus_limiter::Permit;
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::json_rpc::{Answer, Incoming};
 
