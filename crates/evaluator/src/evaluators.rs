@@ -95,8 +95,13 @@ impl Evaluators {
             stored,
         };
         let controls = Arc::new(CallControls::default());
-        let large_changes =
-            LargeChanges::new(CopyContext::new(settings.sql, &catalog, &context.rights, &context.shares));
+        let large_changes = LargeChanges::new(CopyContext::new(
+            settings.sql,
+            &catalog,
+            &context.rights,
+            &context.shares,
+            &context.stored,
+        ));
         let reader = Reader {
             limits: settings.limits,
             calls: ReadCalls::new(context.clone(), controls.clone(), settings.sql),

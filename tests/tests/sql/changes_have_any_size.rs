@@ -4,6 +4,7 @@ use anyhow::Result;
 use cirrus_client::sql::{Database, Statement};
 use cirrus_client::v1::SqlPutSchemaRequest;
 use cirrus_client::{Batch, Client, Reason};
+use cirrus_tests::backups::files_below;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::sql::database;
@@ -90,5 +91,24 @@ async fn a_database_whose_upgrade_fails_is_listed_stays_readable_and_can_be_repa
         one.execute(INSERT, ()).await?;
         assert_eq!((count(&one).await?, client.admin().schema_status("d").await?.failed), (2, 0));
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_above_the_quota_is_refused_before_it_is_written() -> TestResult {
+    let cluster = TestCluster::secure(1, 1, LIMITS).await?;
+    cluster.command_line().succeeds(&["quota", "set", "ada", "--bytes", "1MB"]).await?;
+    let database = cluster.client(true).await?.database("ada", "d");
+    database.execute("CREATE TABLE t (a)", ()).await?;
+
+    // The stored text does not occur in the statement.
+    let insert = "INSERT INTO t VALUES (replace(hex(zeroblob(100000)), '00', upper('refused')))";
+    let refused = database.execute(&format!("{insert}, (randomblob(700000))"), ()).await;
+    assert_eq!(refused.err().and_then(|error| error.reason()), Some(Reason::StorageQuotaExceeded));
+    for bytes in files_below(cluster.directory()?)?.iter().filter_map(|file| std::fs::read(file).ok()) {
+        assert!(!String::from_utf8_lossy(&bytes).contains("REFUSEDREFUSED"));
+    }
+
+    database.execute(insert, ()).await?;
     Ok(())
 }

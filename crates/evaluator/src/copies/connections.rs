@@ -30,8 +30,8 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use super::large::LargeChanges;
-use super::permits::Permit;
-use super::target::{CommitId, Target};
+use super::last_exchange::LastExchange;
+use super::target::{CommitId, CopyPermit, Target};
 use super::transaction::{Beginning, SqlTransaction, Temporary, UNCONTENDED_IDLE_MAX};
 use crate::databases::messages::database_id;
 
@@ -52,10 +52,9 @@ struct Kept {
     temporary: Temporary,
     /// The shard, its term, and the user's erasures. The rest is void once one of them changes.
     epoch: (u32, u64, u32),
-    /// The last request and its response, for a client that asks again.
-    last: (Option<Action>, SqlRunResponse),
+    last: LastExchange,
     used_at: Instant,
-    permit: Permit,
+    permit: CopyPermit,
 }
 
 /// A request that is being served.
@@ -117,7 +116,7 @@ impl SqlConnections {
         let mut kept = run.target.wait_for(slot.lock()).await?;
         let outcome = run.serve(&mut kept).await;
         kept.used_at = Instant::now();
-        let handle = kept.last.1.connection.as_ref().map(|state| &state.handle).filter(|_| kept.has_any());
+        let handle = kept.last.state.as_ref().map(|state| &state.handle).filter(|_| kept.has_any());
         if handle != Some(&run.state.handle) {
             self.remove(&key(&run.state.handle));
             handle.inspect(|handle| self.insert(key(handle), slot.clone(), shard));
@@ -223,11 +222,11 @@ impl Run<'_> {
 
     async fn serve(&self, kept: &mut Kept) -> Result<SqlRunResponse, Failure> {
         self.admit(kept.transaction.is_some()).await?;
-        if let Some(last) = &kept.last.1.connection {
+        if let Some(last) = &kept.last.state {
             let is_intact =
                 kept.epoch == self.epoch() && kept.has_any() && kept.transaction.is_some() == (last.transaction != 0);
-            if is_intact && self.state.sequence.wrapping_add(1) == last.sequence && self.request.action == kept.last.0 {
-                return self.check_may_read().await.map(|()| kept.last.1.clone());
+            if is_intact && let Some(response) = kept.last.response_to(self.request)? {
+                return self.check_may_read().await.map(|()| response);
             }
             // A client that has missed a response does not know what its transaction contains.
             if !is_intact || *last != self.state {
@@ -245,7 +244,7 @@ impl Run<'_> {
         };
         self.target.context.shares.charge_bytes(self.target.claim(), response.encoded_len(), false);
         if kept.has_any() {
-            kept.last = (self.request.action.clone(), response.clone());
+            kept.last = LastExchange::new(self.request, &response);
         }
         Ok(response)
     }
@@ -296,9 +295,9 @@ impl Run<'_> {
             ..Default::default()
         });
         let temporary_bytes = kept.temporary.as_ref().map_or(0, |tables| tables.lock().held_bytes);
-        let counted = kept
-            .permit
-            .resize(open.copy.memory_bytes() + temporary_bytes + self.request.encoded_len() + response.encoded_len());
+        let counted = kept.permit.memory.try_resize(
+            open.copy.memory_bytes() + temporary_bytes + self.request.encoded_len() + response.encoded_len(),
+        );
         if open.copy.is_broken() || counted.is_err() {
             let mut failure = counted.err().map(Into::into).or(response.failure).unwrap_or_default();
             failure.message += if self.in_transaction() { "; the transaction is rolled back" } else { "" };

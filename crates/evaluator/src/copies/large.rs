@@ -126,7 +126,7 @@ async fn run_execute(target: Target, execute: SqlExecute, id: CommitId) -> Resul
     };
     let outcome = async {
         let (response, bytes, change) = target.blocking(run).await?;
-        permit.resize(bytes)?;
+        permit.memory.try_resize(bytes)?;
         let reply = Some(reply::Kind::SqlExecute(response));
         match change {
             Some(change) => target.commit(change, &id, reply).await,

@@ -11,7 +11,7 @@
 mod connections;
 mod gate;
 mod large;
-mod permits;
+mod last_exchange;
 mod target;
 mod transaction;
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_engine::transactions::Footprint;
+use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::sql_commit::Step;
@@ -17,12 +18,11 @@ use cirrus_sql::{DatabaseId, PendingChange, PrivateCopy, Schema};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::permits::{Permit, Permits};
 use crate::catalog::{CATALOG_WAIT, CatalogHandle};
 use crate::databases::messages::database_message;
 use crate::pool::ReadPool;
 use crate::rights::Rights;
-use crate::shares::{Claim, Shares};
+use crate::shares::{Claim, Shares, StoredBytes};
 
 /// Statements may take seconds, and a few of those must not keep the short ones waiting.
 const THREADS_PER_CORE: usize = 8;
@@ -39,7 +39,10 @@ pub(crate) struct CopyContext {
     pub(super) catalog: Arc<CatalogHandle>,
     pub(super) rights: Arc<Rights>,
     pub(super) shares: Arc<Shares>,
-    permits: Arc<Permits>,
+    stored: Arc<StoredBytes>,
+    copies: Limiter,
+    /// Counts bytes.
+    memory: Limiter,
     pool: ReadPool<()>,
 }
 
@@ -49,11 +52,34 @@ impl CopyContext {
         catalog: &Arc<CatalogHandle>,
         rights: &Arc<Rights>,
         shares: &Arc<Shares>,
+        stored: &Arc<StoredBytes>,
     ) -> Arc<Self> {
         let (catalog, rights, shares) = (catalog.clone(), rights.clone(), shares.clone());
         let pool = ReadPool::with_size("statement", THREADS_PER_CORE);
-        Arc::new(CopyContext { limits, catalog, rights, shares, permits: Permits::new(limits), pool })
+        Arc::new(CopyContext {
+            limits,
+            catalog,
+            rights,
+            shares,
+            stored: stored.clone(),
+            copies: Limiter::new("SQL transactions", limits.transactions),
+            memory: Limiter::new("bytes in SQL transactions", memory_capacity_bytes(&limits)),
+            pool,
+        })
     }
+}
+
+/// The others keep three quarters of the configured memory while one user has the largest change.
+fn memory_capacity_bytes(limits: &SqlLimits) -> usize {
+    let largest_copy_bytes = limits.database_bytes + limits.scaled_to(limits.database_bytes).memory_bytes;
+    limits.transaction_bytes.max(largest_copy_bytes + limits.transaction_bytes / 4 * 3)
+}
+
+/// Counts one private copy, or one connection that the leader keeps.
+pub(super) struct CopyPermit {
+    _place: Permit,
+    /// Its weight is in bytes.
+    pub(super) memory: Permit,
 }
 
 /// Returns how often a user has been erased.
@@ -105,8 +131,12 @@ impl Target {
         Claim::of_caller(self.caller.as_ref(), &self.id.user)
     }
 
-    pub(super) fn permit(&self) -> Result<Permit, Failure> {
-        self.context.permits.acquire(&self.id.user, self.caller.as_ref().and_then(Caller::share_id))
+    pub(super) fn permit(&self) -> Result<CopyPermit, Failure> {
+        let tenant = Tenant::of_caller_for_user(self.caller.as_ref(), &self.id.user);
+        Ok(CopyPermit {
+            _place: self.context.copies.try_acquire(tenant)?,
+            memory: self.context.memory.try_acquire(tenant)?,
+        })
     }
 
     /// Runs work on another thread, at the caller's cost.
@@ -167,6 +197,10 @@ impl Target {
         let (page_set, bytes_max) = (rand::random::<u64>().max(1), self.shard.limits().write_set_bytes);
         let is_staged =
             !change.fits(bytes_max) || threads::are_simulated() && page_set.is_multiple_of(SIMULATED_STAGING_INTERVAL);
+        if is_staged {
+            change = self.check_quota(change).await?;
+        }
+
         let staged = is_staged.then(|| StagedSet { target: self.clone(), page_set });
         while let Some(staged) = &staged {
             let part;
@@ -179,6 +213,22 @@ impl Target {
             tokio::time::sleep((began.elapsed() / 2).min(PAUSE_MAX)).await;
         }
         self.send(Step::Change(Box::new(change.into_message(page_set))), id, reply).await
+    }
+
+    /// Refuses a change before its pages are replicated, if the executor would refuse the switch to them.
+    async fn check_quota(&self, change: PendingChange) -> Result<PendingChange, Failure> {
+        let limit = self.context.rights.policy().quota(&self.id.user).map_or(0, |quota| quota.stored_bytes);
+        let is_upgrade = self.caller.is_none();
+        if limit == 0 || is_upgrade {
+            return Ok(change);
+        }
+
+        self.blocking(move |target| {
+            let growth = change.staged_growth_bytes()?;
+            target.context.stored.check_growth(target.shard.id(), &target.id.user, growth, limit)?;
+            Ok(change)
+        })
+        .await
     }
 
     /// Has the executor take a step. Returns `reply`, or what was stored earlier with this id.

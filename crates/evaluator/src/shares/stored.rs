@@ -105,6 +105,11 @@ impl StoredBytes {
         self.0.lock().get(&shard_id).and_then(|sums| sums.get(user)).copied().unwrap_or(0)
     }
 
+    /// Fails if a user's data cannot grow by so many bytes within a quota. Counts nothing.
+    pub(crate) fn check_growth(&self, shard_id: u32, user: &[u8], growth: i64, limit: u64) -> Result<(), Failure> {
+        check_quota(user, self.of_user(shard_id, user), growth, limit)
+    }
+
     /// Counts what a command has written. Fails if that takes a user above its quota, but never if the user's data shrinks. The users of
     /// other shards are only checked, since their own shards count the writes.
     pub(crate) fn count(
@@ -119,13 +124,7 @@ impl StoredBytes {
         let sums = shards.entry(shard_id).or_default();
         for (user, Change { limit, growth, stored_elsewhere }) in &changes {
             let stored = stored_elsewhere.or_else(|| sums.get(&user[..]).copied());
-            let actual = stored.unwrap_or(0).saturating_add_signed(*growth);
-            if *growth > 0 && actual > *limit {
-                let text =
-                    format!("user {} would store {actual} bytes, above its quota of {limit}", user.escape_ascii());
-                let failure = Failure::new(Reason::StorageQuotaExceeded, text).with("quota", "stored_bytes");
-                return Err(failure.with("limit", limit).with("actual", actual));
-            }
+            check_quota(user, stored.unwrap_or(0), *growth, *limit)?;
         }
         let own = changes.iter().filter(|(_, change)| change.stored_elsewhere.is_none());
         own.for_each(|(user, change)| add(sums, user, change.growth));
@@ -162,6 +161,16 @@ impl StoredBytes {
         }
         Ok(())
     }
+}
+
+fn check_quota(user: &[u8], stored: u64, growth: i64, limit: u64) -> Result<(), Failure> {
+    let actual = stored.saturating_add_signed(growth);
+    if growth <= 0 || actual <= limit {
+        return Ok(());
+    }
+    let text = format!("user {} would store {actual} bytes, above its quota of {limit}", user.escape_ascii());
+    let failure = Failure::new(Reason::StorageQuotaExceeded, text).with("quota", "stored_bytes");
+    Err(failure.with("limit", limit).with("actual", actual))
 }
 
 /// What a command does to a user with a quota, in bytes.

@@ -13,6 +13,7 @@ use cirrus_proto::v1::{CallResponse, SubscribeResponse};
 use cirrus_proto::{Advice, Failure, Reason};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
+use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
@@ -45,7 +46,10 @@ const DIGEST_BYTES: usize = 16;
 pub(super) struct Published {
     /// The number of that run, counted from 1.
     pub(super) run: u64,
-    pub(super) message: SubscribeResponse,
+    pub(super) digest: Bytes,
+    pub(super) has_ended: bool,
+    /// Encoded, it takes exactly the memory that is counted for it. Decoded rows of small values take ten times as much.
+    pub(super) message: Bytes,
     _memory: Option<Permit>,
 }
 
@@ -121,8 +125,7 @@ impl Runners {
         let found;
         let mut runners = self.0.lock();
         found = runners.get(&key).and_then(Weak::upgrade);
-        let has_ended =
-            |handle: &Handle| handle.shared.outcome.borrow().as_ref().is_some_and(|last| last.message.has_ended);
+        let has_ended = |handle: &Handle| handle.shared.outcome.borrow().as_ref().is_some_and(|last| last.has_ended);
         if let Some(handle) = found.as_ref().filter(|handle| !has_ended(handle)) {
             handle.shared.subscribers.lock().push_back(context.clone());
             let runs_before = handle.shared.runs_begun.load(SeqCst);
@@ -341,7 +344,10 @@ impl Runner {
     }
 
     fn publish(&self, run: u64, message: SubscribeResponse, _memory: Option<Permit>) {
-        self.shared.outcome.send_replace(Some(Arc::new(Published { run, message, _memory })));
+        let encoded = self.meter.measure(|| message.encode_to_vec());
+        let published =
+            Published { run, digest: message.digest, has_ended: message.has_ended, message: encoded.into(), _memory };
+        self.shared.outcome.send_replace(Some(Arc::new(published)));
     }
 }
 

@@ -80,22 +80,23 @@ impl Subscriber {
     }
 
     /// Returns the message for an outcome, unless that is too old or nothing new.
-    fn take(&mut self, Published { run, message, .. }: &Published) -> Option<SubscribeResponse> {
-        if message.has_ended {
-            return Some(message.clone());
+    fn take(&mut self, Published { run, digest, has_ended, message, .. }: &Published) -> Option<SubscribeResponse> {
+        let decode =
+            || SubscribeResponse::decode(message.clone()).unwrap_or_else(|error| ended(Failure::internal(error)));
+        if *has_ended {
+            return Some(decode());
         }
-        let is_known = message.digest == self.digest;
+        let is_known = *digest == self.digest;
         if *run <= self.membership.runs_before || is_known && self.has_answered {
             return None;
         }
-        (self.digest, self.has_answered) = (message.digest.clone(), true);
+        (self.digest, self.has_answered) = (digest.clone(), true);
         if is_known {
             let (outcome, digest) = (Some(Outcome::Unchanged(true)), self.digest.clone());
             return Some(SubscribeResponse { outcome, digest, ..SubscribeResponse::default() });
         }
         let user = self.membership.shared().definition.user();
-        Meter::new(self.services.shards.evaluators(), self.membership.caller(), user)
-            .charge_answer(message.encoded_len());
-        Some(message.clone())
+        Meter::new(self.services.shards.evaluators(), self.membership.caller(), user).charge_answer(message.len());
+        Some(decode())
     }
 }

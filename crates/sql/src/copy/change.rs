@@ -9,7 +9,7 @@ use cirrus_proto::internal::v1::{SqlChange, StagedPages, StoredDatabase, Table};
 
 use crate::DatabaseId;
 use crate::sqlite::file::Written;
-use crate::storage::keys::{page_key, page_prefix};
+use crate::storage::keys::{entry_key, page_key, page_prefix};
 use crate::storage::page;
 use crate::storage::stored::new_generation;
 
@@ -46,20 +46,43 @@ impl PendingChange {
         self.written.fits(&self.id, &self.entry, write_set_bytes)
     }
 
+    /// Returns by how much the database grows if it is staged, as a quota counts it. Blocks.
+    pub fn staged_growth_bytes(&self) -> Result<i64, Failure> {
+        assert_eq!(self.staged_pages, 0, "staging takes the written pages away");
+        let prefix = page_prefix(&self.id, self.entry.page_set);
+        let key_bytes = entry_key(&self.id).len() as i64;
+
+        let mut bytes_after = 0;
+        for number in 1..=self.written.page_count {
+            let page = match self.written.pages.get(&number) {
+                Some(written) => page::encode(written),
+                None => self.stored_page(&prefix, number)?,
+            };
+            bytes_after += key_bytes + page.len() as i64;
+        }
+
+        let bytes_before =
+            self.before.as_ref().map_or(0, |entry| entry.stored_bytes as i64 + i64::from(entry.page_count) * key_bytes);
+        Ok(bytes_after - bytes_before)
+    }
+
+    fn stored_page(&self, prefix: &[u8], number: u32) -> Result<Bytes, Failure> {
+        let page = self.snapshot.get(Table::Sql, &page_key(prefix, number))?;
+        page.ok_or_else(|| Failure::internal(format!("page {number} of a database is not stored")))
+    }
+
     /// Returns the database's next pages; `None` after the last one. Blocks.
     pub fn next_part(&mut self, write_set_bytes: usize) -> Result<Option<StagedPages>, Failure> {
         let (prefix, first_page) = (page_prefix(&self.id, self.entry.page_set), self.staged_pages + 1);
         let count =
             (PART_BYTES.min(write_set_bytes / 2) / (self.entry.page_bytes as usize + prefix.len())).max(1) as u32;
         self.staged_pages = self.written.page_count.min(self.staged_pages + count);
+        let numbers = first_page..=self.staged_pages;
         let stored = |number| match self.written.pages.remove(&number) {
             Some(written) => Ok(page::encode(&written)),
-            None => self
-                .snapshot
-                .get(Table::Sql, &page_key(&prefix, number))?
-                .ok_or_else(|| Failure::internal(format!("page {number} of a database is not stored"))),
+            None => self.stored_page(&prefix, number),
         };
-        let pages: Vec<Bytes> = (first_page..=self.staged_pages).map(stored).collect::<Result<_, Failure>>()?;
+        let pages: Vec<Bytes> = numbers.map(stored).collect::<Result<_, Failure>>()?;
         self.staged_bytes += pages.iter().map(|page| page.len() as u64).sum::<u64>();
         Ok((!pages.is_empty()).then_some(StagedPages { database: None, first_page, pages }))
     }
