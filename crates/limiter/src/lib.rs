@@ -14,11 +14,15 @@
 //! | first | 64 | 48 | its three quarters |
 //! | second | 16 | 8 | the reserve |
 //! | third to tenth | 8 to 1 | 1 each | the reserve |
+//!
+//! What nobody gives back, such as a cursor, cannot have a permit. A [`FairCache`] keeps it, and evicts from the tenant who has most.
 
+mod cache;
 mod holdings;
 mod limiter;
 mod shares;
 mod tenant;
 
+pub use cache::FairCache;
 pub use limiter::{Limiter, Permit, Reservation, SteppedAside};
 pub use tenant::Tenant;

@@ -1,7 +1,7 @@
 //! Nobody gets everything, and a newcomer gets something.
 #![allow(clippy::unwrap_used)]
 
-use cirrus_limiter::{Limiter, Permit, Reservation, Tenant};
+use cirrus_limiter::{FairCache, Limiter, Permit, Reservation, Tenant};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::Caller;
 use proptest::prelude::*;
@@ -113,6 +113,33 @@ fn who_waits_for_its_client_keeps_nobody_out() {
     assert!(limiter.try_acquire(Tenant::NONE).is_ok());
     drop(aside);
     assert!(limiter.try_acquire(Tenant::NONE).is_err());
+}
+
+#[test]
+fn tenants_who_flood_a_cache_evict_only_their_own_entries_and_abandoned_ones() {
+    let mut cache = FairCache::<(), 640>::default();
+    cache.insert(user(0), 0, (), 1, 0);
+    for key in 1..10_000 {
+        cache.insert(user(1 + key % 40), key as u64, (), 1, 0);
+    }
+    assert!(cache.get(0).is_some());
+    assert_eq!((0..10_000).filter_map(|key| cache.get(key)).count(), 640);
+
+    let an_hour_later_ms = 3_600_000;
+    cache.insert(user(1), 10_000, (), 1, an_hour_later_ms);
+    assert!(cache.get(0).is_none());
+}
+
+#[test]
+fn a_cache_full_of_small_tenants_has_room_for_several_entries_of_a_newcomer() {
+    let mut cache = FairCache::<(), 640>::default();
+    for key in 100..1000 {
+        cache.insert(user(key), key as u64, (), 1, 0);
+    }
+    for key in 0..10 {
+        cache.insert(user(0), key, (), 1, 0);
+    }
+    assert!((0..10).all(|key| cache.get(key).is_some()));
 }
 
 proptest! {

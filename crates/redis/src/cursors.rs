@@ -1,11 +1,11 @@
 //! The cursors of SCAN. Clients take them for numbers, so they cannot contain a key.
 
 use bytes::Bytes;
+use cirrus_limiter::{FairCache, Tenant};
 use cirrus_proto::v1::SlotRange;
-use hashlink::LinkedHashMap;
 
 const BYTES_MAX: usize = 4 << 20;
-const ENTRY_BYTES: usize = 128;
+const ENTRY_BYTES: usize = 256;
 
 /// A scan's next key and, in a Redis Cluster, its slots.
 type Position = (Bytes, Vec<SlotRange>);
@@ -13,8 +13,7 @@ type Position = (Bytes, Vec<SlotRange>);
 /// The keys at which recent scans go on. A scan whose cursor is forgotten begins again, which SCAN allows: it may repeat keys.
 #[derive(Default)]
 pub struct Cursors {
-    positions: LinkedHashMap<u64, Position>,
-    bytes: usize,
+    positions: FairCache<Position, BYTES_MAX>,
 }
 
 fn size((next_key, slots): &Position) -> usize {
@@ -23,21 +22,16 @@ fn size((next_key, slots): &Position) -> usize {
 
 impl Cursors {
     /// Returns a cursor. It cannot be guessed, and JavaScript's and Lua 5.1's numbers print it exactly.
-    pub fn add(&mut self, next_key: &[u8], slots: Vec<SlotRange>) -> u64 {
-        let (cursor, position) =
-            (rand::random_range(1..100_000_000_000_000), (Bytes::copy_from_slice(next_key), slots));
-        self.bytes += size(&position);
-        self.positions.insert(cursor, position);
-        while self.bytes > BYTES_MAX
-            && let Some((_, oldest)) = self.positions.pop_front()
-        {
-            self.bytes -= size(&oldest);
-        }
+    pub fn add(&mut self, tenant: Tenant, next_key: &[u8], slots: Vec<SlotRange>, now_ms: u64) -> u64 {
+        let cursor = rand::random_range(1..100_000_000_000_000);
+        let position = (Bytes::copy_from_slice(next_key), slots);
+        let bytes = size(&position);
+        self.positions.insert(tenant, cursor, position, bytes, now_ms);
         cursor
     }
 
     /// Returns where a scan of a prefix goes on, if that is known.
     pub fn get(&self, cursor: u64, prefix: &[u8]) -> Option<Position> {
-        self.positions.get(&cursor).filter(|(next_key, _)| next_key.starts_with(prefix)).cloned()
+        self.positions.get(cursor).filter(|(next_key, _)| next_key.starts_with(prefix)).cloned()
     }
 }

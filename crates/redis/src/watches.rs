@@ -4,19 +4,22 @@
 use std::hash::BuildHasher as _;
 
 use cirrus_engine::{Savepoint, Transaction};
+use cirrus_limiter::{FairCache, Tenant};
 use cirrus_proto::internal::v1::Table;
+use cirrus_proto::routing::routing_key;
 use hashbrown::DefaultHashBuilder;
-use hashlink::LinkedHashMap;
 
 const KEYS_MAX: usize = 16_384;
 
 /// The missing keys that are watched, by their hashes.
 #[derive(Default)]
 pub(crate) struct MissingKeys {
-    tokens: LinkedHashMap<u64, i64>,
+    tokens: FairCache<i64, KEYS_MAX>,
     hasher: DefaultHashBuilder,
     /// The shard's revision after the last command that was seen.
     revision: u64,
+    /// The shard's time when the current command began.
+    now_ms: u64,
 }
 
 impl MissingKeys {
@@ -25,23 +28,29 @@ impl MissingKeys {
     }
 
     pub(crate) fn token(&mut self, key: &[u8]) -> i64 {
-        if self.tokens.len() > KEYS_MAX {
-            self.tokens.pop_front();
-        }
-        *self.tokens.entry(self.hasher.hash_one(key)).or_insert_with(|| rand::random_range(i64::MIN..0))
+        let hash = self.hasher.hash_one(key);
+        let token = self.tokens.get(hash).copied().unwrap_or_else(|| rand::random_range(i64::MIN..0));
+        self.tokens.insert(Tenant::of_user(routing_key(key)), hash, token, 1, self.now_ms);
+        token
     }
 
     /// Forgets everything if another leader has written since. A transaction across shards raises the revision by itself.
     pub(crate) fn begin_command(&mut self, tx: &Transaction<'_>) {
-        if tx.replay().is_none() && std::mem::replace(&mut self.revision, tx.head().revision) != self.revision {
-            self.tokens.clear();
+        self.now_ms = tx.now_ms();
+        if tx.replay().is_some() {
+            return;
         }
+
+        if self.revision != tx.head().revision && !self.tokens.is_empty() {
+            self.tokens = FairCache::default();
+        }
+        self.revision = tx.head().revision;
     }
 
     pub(crate) fn end_command(&mut self, tx: &Transaction<'_>, start: Savepoint) {
         self.revision = tx.head().revision;
         for (key, _) in tx.written_after(start, Table::Data) {
-            self.tokens.remove(&self.hasher.hash_one(&key[..]));
+            self.tokens.remove(self.hasher.hash_one(&key[..]));
         }
     }
 }

@@ -118,7 +118,8 @@ async fn scan(session: &Session, options: ScanOptions<'_>) -> Result<Reply, Erro
     }
     let mut pairs = walk.page(options.count.min(PAGE_KEYS)).await?.unwrap_or_default();
     pairs.retain(|pair| options.wants(pair.value_type()));
-    let cursor = walk.next.map_or(0, |next| cursors.lock().add(&next, walk.slots));
+    let backend = session.backend();
+    let cursor = walk.next.map_or(0, |next| cursors.lock().add(backend.tenant(), &next, walk.slots, backend.now_ms()));
     Ok(Reply::pair(cursor.to_string(), Reply::array(names_that_match(session, &pairs, options.pattern).await)))
 }
 

@@ -5,6 +5,8 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_engine::tables::database_keys::past;
+use cirrus_limiter::Tenant;
+use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::ValueType;
 
 use super::members::{self, Members};
@@ -113,7 +115,12 @@ pub(crate) fn scan(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let start = cursors.get(options.cursor, &prefix).map_or(prefix.clone(), |(next, _)| next);
     let (found, next) =
         walk(cx, (&prefix, &start), &options, &|seen, bytes| seen >= options.count || bytes >= STEP_BYTES)?;
-    let cursor = next.zip(cx.cursors.as_mut()).map_or(0, |(next, cursors)| cursors.add(&next, Vec::new()));
+    let cursor = match (next, &mut cx.cursors) {
+        (Some(next), Some(cursors)) => {
+            cursors.add(Tenant::of_user(routing_key(&next)), &next, Vec::new(), cx.tx.now_ms())
+        }
+        _ => 0,
+    };
     Ok(Reply::pair(cursor.to_string(), Reply::array(found)))
 }
 

@@ -83,3 +83,21 @@ async fn one_element_wakes_few_of_10_000_blocked_clients() -> Result<()> {
     drop(blocked);
     pusher.await_blocked(0).await
 }
+
+#[tokio::test]
+async fn one_user_evicts_neither_the_cursors_nor_the_watches_of_another() -> Result<()> {
+    let node = Node::new();
+    let [mut ada, mut bob] = [&node; 2].map(connect);
+    let page = bob.call("AUTH bob\nMSET a 1 b 1\nWATCH missing\nSCAN 0 COUNT 1").await?;
+    let cursor = cirrus_tests::redis::show(&page.elements()[0]);
+
+    ada.expect(&format!("AUTH ada\nMSET a 1 {} 1", "b".repeat(4000)), "OK").await?;
+    ada.call(&"SCAN 0 COUNT 1\n".repeat(1100)).await?;
+    for round in 0..20 {
+        let keys: String = (0..1000).map(|number| format!(" {round}-{number}")).collect();
+        ada.expect(&format!("UNWATCH\nWATCH{keys}"), "OK").await?;
+    }
+
+    bob.expect(&format!("SCAN {cursor}"), "[0 [b]]").await?;
+    bob.expect("MULTI\nGET a\nEXEC", "[1]").await
+}
