@@ -40,4 +40,4 @@ pub use page_sweep::sweep_pages;
 pub use reads::ReadOutcome;
 pub use reads::{await_consistency, check_user, export_database};
 pub use rights::{Rights, RightsSettings};
-pub use shares::{Claim, Running, Shares, StoredBytes};
+pub use shares::{Claim, Running, Shares, StoredBytes, Turn};

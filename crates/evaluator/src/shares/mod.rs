@@ -5,6 +5,7 @@
 
 mod ledger;
 mod stored;
+mod turns;
 
 use std::hash::BuildHasher as _;
 use std::ops::ControlFlow;
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 
 use self::ledger::Ledger;
 pub use self::stored::StoredBytes;
+pub use self::turns::Turn;
 use crate::token_bucket::TokenBucket;
 
 /// About the processor time that all replicas together need for a written byte, and that a byte of an answer needs, in nanoseconds.
@@ -117,6 +119,15 @@ fn debt(ledgers: &[Ledger; 2], ids: Ids, now: Instant) -> Option<(usize, u64, Du
     debts.filter(|(_, _, debt)| !debt.is_zero()).max_by_key(|(_, _, debt)| *debt)
 }
 
+/// Returns how many requests wait in a tenant's queue. A token for one user does not queue behind the strangers in its account.
+#[inline]
+fn waiting_before(ledgers: &[Ledger; 2], claim: Claim<'_>, (kind, id): (usize, u64)) -> usize {
+    if kind == CALLERS && claim.is_confined() {
+        return 0;
+    }
+    ledgers[kind].tenants.get(&id).map_or(0, |tenant| tenant.waiting)
+}
+
 impl Shares {
     pub(crate) fn new(is_fair: bool, mailbox_commands: usize) -> Shares {
         Shares {
@@ -170,10 +181,7 @@ impl Shares {
         let (ids, now) = (self.ids(claim), Instant::now());
         let (kind, id) = {
             let mut ledgers = self.ledgers.lock();
-            let has_queue = |(kind, id): &(usize, u64)| {
-                ledgers[*kind].tenants.get(id).is_some_and(|tenant| tenant.waiting > 0)
-                    && (*kind == USERS || !claim.is_confined())
-            };
+            let has_queue = |tenant: &(usize, u64)| waiting_before(&ledgers, claim, *tenant) > 0;
             let obstacle = || self.obstacle(&ledgers, claim, ids, now).map(|(kind, id, _)| (kind, id));
             match tenants(ids).find(has_queue).or_else(obstacle) {
                 Some(tenant) => tenant,
@@ -405,80 +413,4 @@ impl Drop for Waiting<'_> {
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-
-    use futures::FutureExt as _;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_user_in_debt_does_not_hold_up_the_callers_other_users() {
-        let (shares, policy, shop) = (Arc::new(Shares::new(true, 100)), Policy::default(), Caller::account("shop"));
-        let (now, of) = (Instant::now(), |user| Claim::of_caller(Some(&shop), user));
-        let [Some(caller), Some(ada)] = shares.ids(of(b"ada")) else { unreachable!() };
-        {
-            let mut ledgers = shares.ledgers.lock();
-            ledgers[USERS].begin(1, b"other", now);
-            ledgers[USERS].charge((ada, b"ada"), Duration::from_secs(100), now, now);
-            // An earlier request waits in the caller's queue, so all later ones go there.
-            ledgers[CALLERS].tenant(caller, b"", now).waiting = 1;
-        }
-        let mut waiting = Box::pin(shares.enter(of(b"ada"), &policy, now + Duration::from_secs(60)));
-        assert!((&mut waiting).now_or_never().is_none());
-        shares.enter(of(b"bob"), &policy, now + Duration::from_secs(60)).now_or_never().unwrap().map(drop).unwrap();
-    }
-
-    fn token(user: &str) -> Caller {
-        Caller { only_user: user.to_owned().into(), ..Caller::account("shop") }
-    }
-
-    /// Returns shares in which ten other accounts have a request running.
-    fn crowded() -> Arc<Shares> {
-        let (shares, now) = (Arc::new(Shares::new(true, 100)), Instant::now());
-        let mut ledgers = shares.ledgers.lock();
-        (1..=10).for_each(|id| ledgers[CALLERS].begin(id, b"", now));
-        for _ in 0..1000 {
-            ledgers[CALLERS].begin(11, b"", now);
-            ledgers[CALLERS].end(11, now);
-        }
-        drop(ledgers);
-        shares
-    }
-
-    fn runs_slowly(shares: &Shares, user: &str) {
-        shares.charge(Claim::of_caller(Some(&token(user)), b""), Duration::from_secs(10), true, Instant::now());
-    }
-
-    #[tokio::test]
-    async fn an_accounts_debt_is_paid_by_the_user_who_caused_it() {
-        let (shares, policy, ada, bob) = (crowded(), Policy::default(), token("ada"), token("bob"));
-        runs_slowly(&shares, "ada");
-        let enter = |caller| {
-            shares.enter(Claim::of_caller(Some(caller), b""), &policy, Instant::now() + Duration::from_secs(600))
-        };
-        let mut waiting = Box::pin(enter(&ada));
-        assert!((&mut waiting).now_or_never().is_none());
-        assert!(enter(&bob).now_or_never().unwrap().is_ok());
-        assert!(shares.has_room(&bob) && !shares.has_room(&ada) && !shares.has_room(&Caller::account("shop")));
-    }
-
-    #[tokio::test]
-    async fn many_users_give_an_account_no_larger_share() {
-        let shares = crowded();
-        (0..10).for_each(|user| runs_slowly(&shares, &format!("user{user}")));
-        assert!(!shares.has_room(&token("fresh")));
-    }
-
-    #[tokio::test]
-    async fn one_user_does_not_take_the_last_places_of_its_account() {
-        let (shares, policy) = (crowded(), Policy::default());
-        let enter = |user: &str| shares.enter_now(Claim::of_caller(Some(&token(user)), b""), &policy).unwrap();
-        let _ada: Vec<_> = (0..20).map(|_| enter("ada")).collect();
-        assert!(!shares.has_room(&token("ada")) && shares.has_room(&token("bob")));
-        let others: Vec<_> = (0..8).map(|user| enter(&format!("user{user}"))).collect();
-        assert!(!shares.has_room(&token("bob")), "the spare permits are bounded");
-        drop(others);
-        assert!(shares.has_room(&token("bob")));
-    }
-}
+mod tests;

@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use cirrus_access::{Action, Resource};
 use cirrus_cluster::Queued;
+use cirrus_evaluator::Turn;
 use cirrus_limiter::Permit;
 use cirrus_proto::internal::v1::{Caller, Command, Query, query, query_result, reply};
 use cirrus_proto::v1::pipeline_response::Response;
@@ -135,6 +136,14 @@ impl Routing for Routes {
 
     fn has_share(&self) -> bool {
         self.shards.evaluators().shares().has_room(&self.context.caller)
+    }
+
+    fn waiting(&self) -> usize {
+        self.shards.evaluators().shares().waiting(&self.context.caller)
+    }
+
+    fn queue_for_turn(&self) -> BoxFuture<'static, Turn> {
+        self.shards.evaluators().shares().queue_for_turn(&self.context.caller)
     }
 
     fn open(

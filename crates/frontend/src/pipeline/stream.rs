@@ -8,6 +8,7 @@
 //! does not read its answers.
 
 mod across_shards;
+mod reading;
 mod relayed;
 mod splits;
 
@@ -17,6 +18,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use cirrus_evaluator::Turn;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{PipelineRequest, PipelineResponse, SlotRange};
@@ -28,6 +30,7 @@ use futures::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
+use self::reading::Queued;
 use super::barriers::Barriers;
 use super::lane::{Access, Lane, Runner, Step};
 use super::relay::Relay;
@@ -60,9 +63,11 @@ pub(super) trait Routing: Send + Unpin + 'static {
     /// Whether there is room for more answers that wait for the client.
     fn has_room(&self) -> bool;
     /// Whether the caller has not used up its share of the node.
-    fn has_share(&self) -> bool {
-        true
-    }
+    fn has_share(&self) -> bool;
+    /// Returns how many of the caller's requests and pipelines wait for that share.
+    fn waiting(&self) -> usize;
+    /// Takes a place behind them.
+    fn queue_for_turn(&self) -> BoxFuture<'static, Turn>;
     /// Opens a pipeline to another node.
     fn open(&self, leader: &Recipient, requests: mpsc::UnboundedReceiver<PipelineRequest>)
     -> Opening<PipelineResponse>;
@@ -127,6 +132,8 @@ pub(super) struct OpenPipeline<I, S, R, F> {
     stopping: BoxFuture<'static, ()>,
     /// Why no more requests are read. `None` while the pipeline reads requests.
     closed: Option<Closed>,
+    /// Nothing more is read until this request has had its turn.
+    queued: Option<Box<Queued>>,
     running: FuturesUnordered<F>,
     /// The lanes by shard id. A list is sufficient, since the ids are small and dense.
     lanes: Vec<Lane<(Pending, Operation)>>,
@@ -178,6 +185,7 @@ where
             bounds,
             stopping,
             closed: None,
+            queued: None,
             running: FuturesUnordered::new(),
             lanes: Vec::new(),
             barriers: Barriers::default(),
@@ -191,32 +199,6 @@ where
             in_flight: 0,
             in_flight_bytes: 0,
         }
-    }
-
-    /// Reads requests as long as there is room for them. Returns whether it has read any.
-    fn read(&mut self, context: &mut Context<'_>) -> bool {
-        if self.closed.is_none() && self.stopping.as_mut().poll(context).is_ready() {
-            self.closed = Some(Closed::With(Failure::new(Reason::ShuttingDown, "the node is stopping")));
-        }
-        let mut read = 0;
-        let mut now = None;
-        while self.closed.is_none()
-            && read < READ_AT_ONCE
-            && self.in_flight < self.bounds.requests
-            && self.in_flight_bytes < self.bounds.bytes
-            && self.waits_until(context, S::has_share)
-        {
-            match self.requests.poll_next_unpin(context) {
-                Poll::Pending => break,
-                Poll::Ready(Some(Ok(request))) => {
-                    read += 1;
-                    self.accept(request, *now.get_or_insert_with(Instant::now));
-                }
-                Poll::Ready(Some(Err(failure))) => self.closed = Some(Closed::With(failure)),
-                Poll::Ready(None) => self.closed = Some(Closed::ByClient),
-            }
-        }
-        read > 0
     }
 
     fn accept(&mut self, request: PipelineRequest, now: Instant) {
@@ -274,9 +256,9 @@ where
         self.running.push((self.run)(Job { pending, runner, operation, deadline }));
     }
 
-    /// Returns whether a condition holds. If not, the stream is polled again after a pause.
-    fn waits_until(&mut self, context: &mut Context<'_>, holds: fn(&S) -> bool) -> bool {
-        while !holds(&self.shards) {
+    /// Returns whether there is room for answers. If not, the stream is polled again after a pause.
+    fn poll_room(&mut self, context: &mut Context<'_>) -> bool {
+        while !self.shards.has_room() {
             let pause = self.room_pause.get_or_insert_with(|| Box::pin(tokio::time::sleep(ROOM_PAUSE)));
             if pause.as_mut().poll(context).is_pending() {
                 return false;
@@ -418,8 +400,7 @@ where
                 this.ready_bytes -= response.response.as_ref().map_or(0, value_bytes);
                 return Poll::Ready(Some(Ok(response)));
             }
-            let mut progress =
-                this.waits_until(context, S::has_room) && (this.collect_local(context) | this.collect_relayed(context));
+            let mut progress = this.poll_room(context) && (this.collect_local(context) | this.collect_relayed(context));
             progress |= this.end_pause(context) | this.release_held();
             // Send the answers before reading more requests.
             if this.ready.is_empty() {

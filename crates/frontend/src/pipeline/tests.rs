@@ -11,11 +11,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
+use cirrus_evaluator::Turn;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{GetRequest, GetResponse, PipelineRequest, PipelineResponse, PutRequest, PutResponse};
 use cirrus_proto::{Failure, Reason, ShardMap};
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -46,6 +48,9 @@ struct World {
     leader_breaks: AtomicBool,
     /// Whether the client does not read its answers.
     is_full: AtomicBool,
+    /// Whether other requests take the caller's share whenever some of it is free.
+    is_share_taken: AtomicBool,
+    turns: AtomicUsize,
     /// Whether shard 1 has been split.
     is_split: AtomicBool,
     /// The other node's answers, if the test gives them itself.
@@ -96,6 +101,22 @@ impl Routing for Routes {
 
     fn awaits_leader(&self, _: u32) -> bool {
         !self.0.leader_is_overdue.load(Ordering::Relaxed)
+    }
+
+    fn has_share(&self) -> bool {
+        !self.0.is_share_taken.load(Ordering::Relaxed)
+    }
+
+    fn waiting(&self) -> usize {
+        usize::from(!self.has_share())
+    }
+
+    fn queue_for_turn(&self) -> BoxFuture<'static, Turn> {
+        self.0.turns.fetch_add(1, Ordering::Relaxed);
+        Box::pin(async {
+            tokio::task::yield_now().await;
+            Turn::default()
+        })
     }
 
     fn has_room(&self) -> bool {
@@ -367,4 +388,17 @@ async fn a_node_that_stops_answers_what_it_read_and_ends_the_stream_with_the_rea
     let failure = client.answers.next().await.unwrap().unwrap_err();
     assert_eq!(failure.reason, Reason::ShuttingDown);
     assert!(client.answers.next().await.is_none());
+}
+
+#[tokio::test]
+async fn a_pipeline_whose_share_is_never_free_runs_one_request_in_each_turn() {
+    let world = Arc::new(World { is_share_taken: true.into(), ..World::default() });
+    let mut client = open(&world, BOUNDS, std::future::pending());
+    for number in 0..10 {
+        client.put(&format!("{{a}}{number}"));
+    }
+
+    assert_eq!(client.finish().await.len(), 10);
+    assert_eq!(world.turns.load(Ordering::Relaxed), 10);
+    assert!(world.ran.lock().unwrap().iter().map(|(key, _)| key).is_sorted());
 }

@@ -1,0 +1,79 @@
+//! Reads a pipeline's requests, in turn with its caller's other requests.
+
+use std::task::{Context, Poll};
+
+use cirrus_evaluator::Turn;
+use cirrus_proto::v1::PipelineRequest;
+use cirrus_proto::{Failure, Reason};
+use futures::future::BoxFuture;
+use futures::{Stream, StreamExt as _};
+use tokio::time::Instant;
+
+use super::{Closed, Job, OpenPipeline, Outcome, READ_AT_ONCE, Routing};
+
+/// A request that has arrived while its caller had no share left.
+pub(super) struct Queued {
+    request: PipelineRequest,
+    /// Whether nobody was waiting when it arrived.
+    is_first: bool,
+    turn: BoxFuture<'static, Turn>,
+}
+
+impl<I, S, R, F> OpenPipeline<I, S, R, F>
+where
+    I: Stream<Item = Result<PipelineRequest, Failure>> + Unpin,
+    S: Routing,
+    R: Fn(Job) -> F,
+    F: Future<Output = Outcome>,
+{
+    /// Reads requests as long as there is room for them. Returns whether it has read any.
+    pub(super) fn read(&mut self, context: &mut Context<'_>) -> bool {
+        if self.closed.is_none() && self.stopping.as_mut().poll(context).is_ready() {
+            self.closed = Some(Closed::With(Failure::new(Reason::ShuttingDown, "the node is stopping")));
+        }
+        let mut read = 0;
+        let mut now = None;
+
+        let mut turn = None;
+        if self.closed.is_none()
+            && let Some(mut queued) = self.queued.take()
+        {
+            match queued.turn.as_mut().poll(context) {
+                Poll::Ready(granted) => turn = Some(granted),
+                // The first in the queue overtakes nobody, and learns of room sooner than the queue does.
+                Poll::Pending if queued.is_first && self.shards.has_share() => {}
+                Poll::Pending => {
+                    self.queued = Some(queued);
+                    return false;
+                }
+            }
+            read += 1;
+            self.accept(queued.request, Instant::now());
+        }
+
+        while self.closed.is_none()
+            && read < READ_AT_ONCE
+            && self.in_flight < self.bounds.requests
+            && self.in_flight_bytes < self.bounds.bytes
+        {
+            match self.requests.poll_next_unpin(context) {
+                Poll::Pending => break,
+                Poll::Ready(Some(Ok(request))) => {
+                    // Requests that have arrived together share a turn, as far as the share reaches.
+                    let has_turn = read > 0 || self.shards.waiting() == 0;
+                    read += 1;
+                    if !has_turn || !self.shards.has_share() {
+                        let is_first = self.shards.waiting() == 0;
+                        self.queued = Some(Box::new(Queued { request, is_first, turn: self.shards.queue_for_turn() }));
+                        break;
+                    }
+                    self.accept(request, *now.get_or_insert_with(Instant::now));
+                }
+                Poll::Ready(Some(Err(failure))) => self.closed = Some(Closed::With(failure)),
+                Poll::Ready(None) => self.closed = Some(Closed::ByClient),
+            }
+        }
+        drop(turn);
+        read > 0
+    }
+}
