@@ -45,7 +45,12 @@ impl<'s> Connection<'s> {
             // Commands that are answered at once never wait.
             tokio::task::consume_budget().await;
             let (line, value) = self.read().await?;
-            match value.map(|value| request::parse(&line, value)) {
+            let request = value.map(|value| request::parse(&line, value));
+            // The frontend checks and counts the commands that reach items.
+            if !matches!(request, Ok(Ok(Request::Get { .. } | Request::Item(..) | Request::Quit))) {
+                store.admit().await?;
+            }
+            match request {
                 Ok(Ok(request)) => self.answer(&store, request).await?,
                 Ok(Err(error)) => self.refuse(error.to_owned())?,
                 Err(failure) => self.fail(&failure)?,

@@ -26,6 +26,11 @@ impl<'s> Store<'s> {
         Store { service, prefix: user.map(key_of_user).unwrap_or_default(), session }
     }
 
+    /// Counts a command that reaches no item.
+    pub(crate) async fn admit(&self) -> Result<(), Failure> {
+        self.session.admit().await
+    }
+
     /// Reads or changes an item. Unless this fails with OUTCOME_UNKNOWN, a failure has changed nothing.
     pub(crate) async fn run(&self, item: ChangeItem) -> Result<ItemOutcome, Failure> {
         let key = Bytes::from([&self.prefix[..], &item.key].concat());

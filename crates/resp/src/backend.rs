@@ -1,6 +1,7 @@
 //! What connections need from their node.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use cirrus_limiter::{Limiter, Reservation, Tenant};
@@ -39,6 +40,12 @@ pub trait Backend: Send + Sync {
     fn reserve(&self, reservation: &mut Reservation, bytes: usize) -> Result<(), Failure> {
         reservation.try_resize(self.buffers(), self.tenant(), bytes.saturating_sub(FREE_BYTES).div_ceil(1024))
     }
+    /// Returns why the caller's credentials no longer count, if that is so.
+    fn revocation(&self) -> Option<Failure>;
+    /// Counts a command that this node answers by itself, once the caller's credentials, share and quota allow it.
+    async fn admit(&self) -> Result<(), Failure>;
+    /// Returns how long the caller's work must pause, to pay for the time that it has taken.
+    fn pause_owed(&self) -> Duration;
     /// Runs work, and charges its time to the caller.
     fn measure(&self, work: &mut dyn FnMut());
     /// If the request may write, it takes effect at most once. After any failure but OUTCOME_UNKNOWN, it has changed nothing.

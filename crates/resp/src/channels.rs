@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use crate::backend::Backend;
 use crate::client::Client;
 use crate::command::Command;
+use crate::metering::{measured, pause};
 
 /// What a subscription names.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,26 +47,24 @@ pub(crate) struct Channels(Mutex<[Subscribers; 3]>);
 /// Other tasks get the thread after this many steps of matching.
 const STEPS_AT_ONCE: usize = 1 << 16;
 
-/// Keeps the names for which `pair` gives a pattern and a text that match. Clients choose both, so this is charged, and lets others run.
+/// Keeps the names for which `pair` gives a pattern and a text that match. Clients choose both, so this lets others run.
 pub(crate) async fn matching(
     backend: &dyn Backend,
     names: Vec<Bytes>,
     pair: impl Fn(Bytes) -> [Bytes; 2],
 ) -> Vec<Bytes> {
-    let (mut names, mut found) = (names.into_iter(), Vec::new());
-    while names.len() > 0 {
-        let mut steps = 0;
-        backend.measure(&mut || {
-            while steps < STEPS_AT_ONCE
-                && let Some(name) = names.next()
-            {
-                let [glob, text] = pair(name.clone());
-                steps += 64 + pattern::cost(&glob, &text);
-                found.extend(pattern::matches(&glob, &text).then_some(name));
-            }
-        });
+    let mut found = Vec::new();
+    let mut steps = 0;
+    for name in names {
+        let [glob, text] = pair(name.clone());
+        if pattern::matches(&glob, &text) {
+            found.push(name);
+        }
+
+        steps += 64 + pattern::cost(&glob, &text);
         if steps >= STEPS_AT_ONCE {
-            tokio::task::yield_now().await;
+            steps = 0;
+            pause(backend).await;
         }
     }
     found
@@ -105,8 +104,9 @@ impl Channels {
     async fn concerned(&self, backend: &dyn Backend, publish: &Command) -> Vec<(Family, Bytes)> {
         let (family, channel) = (Family::of(publish.spec.name), &publish.words[1]);
         let mut found = vec![(family, channel.clone())];
-        if family == Family::Channel && check_name(channel).is_ok() {
-            let globs = matching(backend, self.names(Family::Pattern), |glob| [glob, channel.clone()]).await;
+        let globs = if family == Family::Channel { self.names(Family::Pattern) } else { Vec::new() };
+        if !globs.is_empty() && check_name(channel).is_ok() {
+            let globs = measured(backend, matching(backend, globs, |glob| [glob, channel.clone()])).await;
             found.extend(globs.into_iter().map(|glob| (Family::Pattern, glob)));
         }
         found

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_machine::Stream;
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis::arguments::{Words, flush_mode, is};
 use cirrus_redis::{Error, Kind, Reply, fail};
+use futures::FutureExt as _;
 use tokio::time::Instant;
 
 use crate::backend::{Backend, Login};
@@ -15,6 +17,7 @@ use crate::client::Client;
 use crate::command::Command;
 use crate::feeds::Feed;
 use crate::handshake::Handshake;
+use crate::metering::{measured, pause};
 use crate::pipeline::Pipeline;
 use crate::script_cache::ScriptCache;
 use crate::service::Service;
@@ -23,6 +26,9 @@ use crate::socket::{Closed, Socket};
 use crate::subscriptions::Subscriptions;
 use crate::transaction::Transaction;
 use crate::{blocking, client_commands, introspection, keyspace};
+
+/// After a command that has taken this long on this node, other tasks get the thread.
+const SLOW_FROM: Duration = Duration::from_micros(100);
 
 struct Connection<'c> {
     socket: &'c mut Socket,
@@ -34,6 +40,8 @@ struct Connection<'c> {
     /// Those of the last blocking command.
     feeds: Vec<Feed>,
     is_reset: bool,
+    /// Whether the credentials were checked since the connection last waited. Commands that arrive together share a check.
+    is_verified: bool,
 }
 
 /// Serves a connection until it ends. `address` is the client's, for CLIENT LIST.
@@ -54,6 +62,7 @@ pub async fn serve(service: Arc<Service>, stream: Box<dyn Stream>, address: Stri
             subscriptions,
             feeds,
             is_reset: false,
+            is_verified: false,
         };
         if connection.run(first).await.is_err() {
             break;
@@ -102,6 +111,11 @@ async fn log_in(socket: &mut Socket, login: &dyn Login) -> Result<(Arc<dyn Backe
     }
 }
 
+/// Whether a command replaces or ends the login, which a client may do even after its credentials have expired.
+fn changes_login(command: &Command) -> bool {
+    matches!(command.spec.name, "auth" | "hello" | "reset" | "quit")
+}
+
 impl Connection<'_> {
     /// Returns after RESET.
     async fn run(&mut self, first: Option<Command>) -> Result<(), Closed> {
@@ -110,12 +124,10 @@ impl Connection<'_> {
             match first.take().map_or_else(|| self.socket.next(), |request| Ok(Some(request))) {
                 Ok(Some(request)) => self.dispatch(request).await?,
                 Ok(None) => self.wait().await?,
-                Err(malformed) => {
-                    self.reply(Err(malformed));
-                    return self.drain().await.and(Err(Closed));
-                }
+                Err(malformed) => return self.close_with(malformed).await,
             }
             if self.pipeline.is_full() {
+                self.is_verified = false;
                 self.drain().await?;
             }
             // Commands that are answered at once never wait.
@@ -126,6 +138,7 @@ impl Connection<'_> {
 
     /// Answers what has arrived. If there was nothing to answer, waits for more.
     async fn wait(&mut self) -> Result<(), Closed> {
+        self.is_verified = false;
         if !self.pipeline.is_empty() {
             return self.drain().await;
         }
@@ -158,6 +171,12 @@ impl Connection<'_> {
         self.pipeline.reply(self.socket, self.session.encode(outcome));
     }
 
+    /// Answers the earlier commands, and ends the connection with an error.
+    async fn close_with(&mut self, error: Error) -> Result<(), Closed> {
+        self.reply(Err(error));
+        self.drain().await.and(Err(Closed))
+    }
+
     fn check(&self, request: (Bytes, Vec<Bytes>)) -> Result<Command, Error> {
         let command = Command::new(request)?;
         let name = command.spec.name;
@@ -184,6 +203,14 @@ impl Connection<'_> {
                 return Ok(());
             }
         };
+
+        if !self.is_verified && !changes_login(&command) {
+            if let Some(failure) = self.session.backend().revocation() {
+                return Box::pin(self.close_with(failure.into())).await;
+            }
+            self.is_verified = true;
+        }
+
         // The rare paths are boxed, so that an idle connection stays small.
         let outcome = match (command.spec.name, is_queueing) {
             ("multi", true) => fail("MULTI calls can not be nested"),
@@ -234,16 +261,17 @@ impl Connection<'_> {
                 self.drain().await?;
                 let (result, mut bytes) = (self.session.tenant.lanes.run_one(&unit).await?, 0);
                 for (index, command) in if result.is_aborted { Vec::new() } else { own } {
-                    let outcome = match self.session.backend().limits().call_reply_bytes {
-                        limit if bytes > limit => {
-                            Err(Failure::too_large(Reason::ResultTooLarge, "reply", bytes, limit).into())
-                        }
-                        _ => self.answer(command).await,
+                    let backend = self.session.tenant.backend.clone();
+                    let limit = backend.limits().call_reply_bytes;
+                    let reply = if bytes > limit {
+                        self.session
+                            .encode(Err(Failure::too_large(Reason::ResultTooLarge, "reply", bytes, limit).into()))
+                    } else {
+                        measured(&*backend, self.encoded_answer(command)).await
                     };
-                    let reply = self.session.encode(outcome);
                     bytes += reply.len();
                     shape.own_replies.push((index, reply));
-                    tokio::task::consume_budget().await;
+                    pause(&*backend).await;
                 }
                 self.pipeline.reply(self.socket, shape.reply(result));
             }
@@ -254,9 +282,47 @@ impl Connection<'_> {
     /// Runs a command on this node, after all earlier ones.
     async fn run_here(&mut self, command: &Command) -> Result<(), Closed> {
         self.drain().await?;
+        // WATCH is counted by the shard that it asks.
+        if !changes_login(command) && command.spec.name != "watch" {
+            self.admit().await?;
+        }
+
+        let backend = self.session.tenant.backend.clone();
+        let began = Instant::now();
+        measured(&*backend, self.run_admitted(command)).await?;
+        if began.elapsed() >= SLOW_FROM {
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Waits until the caller's share and quota allow a command, unless the connection ends first.
+    async fn admit(&mut self) -> Result<(), Closed> {
+        let backend = self.session.tenant.backend.clone();
+        let mut admission = backend.admit();
+        let admitted = match (&mut admission).now_or_never() {
+            Some(admitted) => admitted,
+            None => {
+                self.socket.flush().await?;
+                tokio::select! {
+                    biased;
+                    admitted = admission => admitted,
+                    closed = self.socket.closed_with_backpressure() => return Err(closed),
+                    () = self.session.client.killed.notified() => return Err(Closed),
+                }
+            }
+        };
+        match admitted {
+            Ok(()) => Ok(()),
+            // The commands that follow may rely on this one, as on a SELECT.
+            Err(failure) => self.close_with(failure.into()).await,
+        }
+    }
+
+    async fn run_admitted(&mut self, command: &Command) -> Result<(), Closed> {
         if !command.spec.name.ends_with("subscribe") {
-            let outcome = self.answer(command).await;
-            self.reply(outcome);
+            let reply = self.encoded_answer(command).await;
+            self.pipeline.reply(self.socket, reply);
             return if command.spec.name == "quit" { Err(Closed) } else { Ok(()) };
         }
         match self.subscriptions.change(command, &self.session.prefix).await {
@@ -269,6 +335,11 @@ impl Connection<'_> {
             Err(error) => self.reply(Err(error)),
         }
         Ok(())
+    }
+
+    async fn encoded_answer(&mut self, command: &Command) -> Bytes {
+        let outcome = self.answer(command).await;
+        self.session.encode(outcome)
     }
 
     async fn answer(&mut self, command: &Command) -> Result<Reply, Error> {
@@ -330,6 +401,7 @@ impl Connection<'_> {
             }
             self.subscriptions = Subscriptions::new(session.tenant.clone(), session.client.clone());
             (self.session, self.feeds) = (session, Vec::new());
+            self.is_verified = false;
         }
         self.session.set_resp3(resp3);
         name.into_iter().for_each(|name| self.session.client.details.lock().name = name);

@@ -11,6 +11,7 @@
 //! - A connection's commands take effect in their order, and at most once. If an outcome stays unknown, the connection is closed.
 //! - A connection's state is on its own node, so a change of leader only delays it.
 //! - A subscriber gets every message after its confirmation, or is disconnected.
+//! - Credentials and quotas are checked before this node works for a command, and the work is charged to its caller.
 //! - Beyond small buffers, whatever a connection holds counts towards a limit, and towards its caller's share of it.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
@@ -28,6 +29,7 @@ mod handshake;
 mod introspection;
 mod keyspace;
 mod lanes;
+mod metering;
 mod pipeline;
 mod script_cache;
 mod service;

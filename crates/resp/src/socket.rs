@@ -90,6 +90,16 @@ impl Socket {
         Closed
     }
 
+    /// Like [`Socket::closed`], but stops reading once the free buffer is full, so that a client who keeps sending is only slowed down.
+    pub(crate) async fn closed_with_backpressure(&mut self) -> Closed {
+        while self.input.len() <= FREE_BYTES {
+            if let Err(closed) = self.read().await {
+                return closed;
+            }
+        }
+        std::future::pending().await
+    }
+
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Closed>> {
         let is_paid = match &self.payer {
             Some(payer) => payer.reserve(&mut self.reservation, self.input.len()).is_ok(),

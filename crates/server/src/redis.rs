@@ -82,6 +82,18 @@ impl Backend for LoggedIn {
         &self.buffers
     }
 
+    fn revocation(&self) -> Option<Failure> {
+        self.session.revocation()
+    }
+
+    async fn admit(&self) -> Result<(), Failure> {
+        self.session.admit().await
+    }
+
+    fn pause_owed(&self) -> Duration {
+        self.session.pause_owed()
+    }
+
     fn measure(&self, work: &mut dyn FnMut()) {
         self.session.measure(work);
     }

@@ -311,7 +311,10 @@ impl Shares {
     }
 
     /// Waits until a tenant has no debt, without taking a place in its queue.
-    pub(crate) async fn await_credit(&self, claim: Claim<'_>, deadline: Instant) -> Result<(), Failure> {
+    ///
+    /// # Errors
+    /// SHARE_EXCEEDED if that takes until the deadline.
+    pub async fn await_credit(&self, claim: Claim<'_>, deadline: Instant) -> Result<(), Failure> {
         let debt = debt(&self.ledgers.lock(), self.ids(claim), Instant::now()).filter(|_| self.is_fair);
         let Some((kind, id, pause)) = debt else { return Ok(()) };
         if Instant::now() + pause + REFUSAL_MARGIN >= deadline {
@@ -319,6 +322,18 @@ impl Shares {
         }
         tokio::time::sleep(pause).await;
         Ok(())
+    }
+
+    /// Returns how long work that is under way must pause, until its tenant has no debt and is within its quota of processor time.
+    pub fn pause_owed(&self, claim: Claim<'_>) -> Duration {
+        let ids = self.ids(claim);
+        let now = Instant::now();
+        let mut ledgers = self.ledgers.lock();
+
+        let for_share = debt(&ledgers, ids, now).filter(|_| self.is_fair).map_or(Duration::ZERO, |(_, _, debt)| debt);
+        let allowance = ids[USERS].and_then(|id| ledgers[USERS].tenants.get_mut(&id)?.allowances[CPU].as_mut());
+        let for_quota = allowance.map_or(Duration::ZERO, |(_, left)| left.wait(now));
+        for_share.max(for_quota)
     }
 
     /// Runs users' code on this thread, and charges its processor time.

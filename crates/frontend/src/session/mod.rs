@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_evaluator::{Claim, Shares};
 use cirrus_proto::v1::{KeyValuePair, RequestId, ScanRequest};
 use cirrus_proto::{Advice, Failure, Reason};
 use futures::TryStreamExt as _;
@@ -67,10 +68,48 @@ impl Session {
         &self.head.client
     }
 
+    /// Returns why the client's credentials no longer count, if they have expired or were revoked since the login.
+    pub fn revocation(&self) -> Option<Failure> {
+        // A node that is not sure of the rights lets each request wait until it is.
+        self.check_caller().err().filter(|failure| failure.reason == Reason::Unauthenticated)
+    }
+
+    /// Counts a command that the protocol answers by itself, after waiting for the client's debt and its user's quota.
+    ///
+    /// # Errors
+    /// Like [`Session::read`].
+    pub async fn admit(&self) -> Result<(), Failure> {
+        let deadline = Instant::now() + RETRIES_TIMEOUT;
+        retrying(|_| async {
+            self.check_caller()?;
+            // It needs no shard, so it does not queue behind requests that wait for one.
+            self.shares().await_credit(self.claim(), deadline).await?;
+            self.shares().enter_now(self.claim(), &self.shared.frontend.authorizer.rights().policy()).map(drop)
+        })
+        .await
+    }
+
     /// Runs the protocol's own work on this thread, and charges its time. The client's next requests wait for any debt.
     pub fn measure(&self, work: &mut dyn FnMut()) {
-        let caller = self.client().caller();
-        crate::metering::Meter::new(self.shared.frontend.node.evaluators(), caller, &caller.only_user).measure(work);
+        self.shares().measure(self.claim(), work);
+    }
+
+    /// Returns how long the protocol's own work must pause before it goes on.
+    pub fn pause_owed(&self) -> Duration {
+        self.shares().pause_owed(self.claim())
+    }
+
+    fn check_caller(&self) -> Result<(), Failure> {
+        let rights = self.shared.frontend.authorizer.rights();
+        rights.check_caller(&rights.policy(), self.client().caller(), self.shared.protocol)
+    }
+
+    fn shares(&self) -> &Arc<Shares> {
+        self.shared.frontend.node.evaluators().shares()
+    }
+
+    fn claim(&self) -> Claim<'_> {
+        Claim::of_caller(Some(self.client().caller()), b"")
     }
 
     /// Serves an operation that is safe to repeat.

@@ -3,6 +3,8 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::Result;
+use cirrus_tests::redis::show;
+use cirrus_tests::wait::eventually;
 
 use crate::client::connect;
 use crate::memory::Node;
@@ -89,7 +91,7 @@ async fn one_user_evicts_neither_the_cursors_nor_the_watches_of_another() -> Res
     let node = Node::new();
     let [mut ada, mut bob] = [&node; 2].map(connect);
     let page = bob.call("AUTH bob\nMSET a 1 b 1\nWATCH missing\nSCAN 0 COUNT 1").await?;
-    let cursor = cirrus_tests::redis::show(&page.elements()[0]);
+    let cursor = show(&page.elements()[0]);
 
     ada.expect(&format!("AUTH ada\nMSET a 1 {} 1", "b".repeat(4000)), "OK").await?;
     ada.call(&"SCAN 0 COUNT 1\n".repeat(1100)).await?;
@@ -100,4 +102,38 @@ async fn one_user_evicts_neither_the_cursors_nor_the_watches_of_another() -> Res
 
     bob.expect(&format!("SCAN {cursor}"), "[0 [b]]").await?;
     bob.expect("MULTI\nGET a\nEXEC", "[1]").await
+}
+
+#[tokio::test]
+async fn a_revoked_connection_ends_before_any_work() -> Result<()> {
+    for command in ["COMMAND", "MULTI", "PUBLISH c m", "SCRIPT LOAD return", "GET k"] {
+        let node = Node::new();
+        let mut client = connect(&node);
+        client.expect("PING", "PONG").await?;
+
+        node.standing.lock().is_revoked = true;
+        client.expect(command, "-NOAUTH…").await?;
+        assert_eq!(client.read().await.unwrap_err().to_string(), "the connection is closed");
+        assert_eq!(node.requests.load(Relaxed), 0);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_command_that_waits_for_its_quota_ends_with_its_connection() -> Result<()> {
+    let node = Node::new();
+    let [mut leaving, mut other] = [&node; 2].map(connect);
+    node.standing.lock().is_over_quota = true;
+    leaving.send("SET k before\nCOMMAND\nSET k after").await?;
+    leaving.expect("", "OK").await?;
+    drop(leaving);
+
+    node.standing.lock().is_over_quota = false;
+    eventually("the connection has ended", async || {
+        let info = show(&other.call("INFO clients").await?);
+        anyhow::ensure!(info.contains("connected_clients:1"), "{info}");
+        Ok(())
+    })
+    .await?;
+    other.expect("GET k", "before").await
 }

@@ -10,7 +10,7 @@ use cirrus_engine::{AnyKey, MemoryView, Moment, ShardHead, Transaction, Value};
 use cirrus_limiter::{Limiter, Tenant};
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::limits::Limits;
-use cirrus_proto::{Failure, v1};
+use cirrus_proto::{Failure, Reason, v1};
 use cirrus_redis::{Pace, Runner};
 use cirrus_resp::{Backend, Login, Service, Settings};
 use futures::StreamExt as _;
@@ -33,6 +33,14 @@ pub(crate) struct Node {
     caller: Caller,
     pub(crate) requests: Arc<AtomicUsize>,
     pub(crate) buffers: Limiter,
+    pub(crate) standing: Arc<Mutex<Standing>>,
+}
+
+/// What holds for all callers.
+#[derive(Default)]
+pub(crate) struct Standing {
+    pub(crate) is_revoked: bool,
+    pub(crate) is_over_quota: bool,
 }
 
 impl Node {
@@ -40,7 +48,7 @@ impl Node {
         let service =
             Service::new(Settings { is_cluster: false, port_offset: 0, transfer_timeout: Duration::from_secs(600) });
         let (shard, caller, requests) = Default::default();
-        Node { service, shard, caller, requests, buffers: Limiter::new("KiB", 1 << 20) }
+        Node { service, shard, caller, requests, buffers: Limiter::new("KiB", 1 << 20), standing: Arc::default() }
     }
 
     pub(crate) fn accept(&self, stream: Box<dyn cirrus_machine::Stream>) {
@@ -89,6 +97,19 @@ impl Backend for Node {
 
     fn buffers(&self) -> &Limiter {
         &self.buffers
+    }
+
+    fn revocation(&self) -> Option<Failure> {
+        self.standing.lock().is_revoked.then(|| Failure::new(Reason::Unauthenticated, "the token was revoked"))
+    }
+
+    async fn admit(&self) -> Result<(), Failure> {
+        let is_over_quota = self.standing.lock().is_over_quota;
+        if is_over_quota { std::future::pending().await } else { Ok(()) }
+    }
+
+    fn pause_owed(&self) -> Duration {
+        Duration::ZERO
     }
 
     fn measure(&self, work: &mut dyn FnMut()) {
