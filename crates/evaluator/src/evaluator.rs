@@ -119,7 +119,7 @@ impl ShardEvaluator {
             }
             Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
             Kind::RemoveErased(request) => {
-                self.stored.forget(self.shard_id, &request.user);
+                self.forget_erased(&request.user);
                 self.redis.iter_mut().for_each(|redis| redis.forget_scripts());
                 restores::remove_erased(request, transaction)?
             }

@@ -27,6 +27,7 @@ use crate::calls::{self, CallContext, CallControls, CallId, LogBook, LogSettings
 use crate::catalog::{CATALOG_SHARD, CatalogHandle, offers_dbfile, schemas};
 use crate::copies::{CopyContext, Gate, LargeChanges, SqlConnections};
 use crate::databases;
+use crate::erasures::Erasures;
 use crate::evaluator::ShardEvaluator;
 use crate::governor::{self, Governor, SuspensionSettings};
 use crate::pool::ReadPool;
@@ -133,9 +134,28 @@ impl Evaluators {
         self.context.catalog.set(replication, shard_count);
     }
 
-    /// Periodically drops idle entries of the governor and the shares, until the node stops.
+    /// Periodically drops idle entries of the governor and the shares, and what is cached of erased users, until the node stops.
     pub async fn evict_periodically(self: Arc<Self>) {
-        tokio::join!(governor::evict_periodically(&self.context.governor), self.context.shares.evict_periodically());
+        tokio::join!(
+            governor::evict_periodically(&self.context.governor),
+            self.context.shares.evict_periodically(),
+            self.forget_erased_users()
+        );
+    }
+
+    async fn forget_erased_users(&self) {
+        let mut erasures = self.erasures();
+        loop {
+            erasures.changed().await;
+            self.reader.databases.discard_caches();
+            self.reader.calls.discard_caches();
+            self.connections.forget_erased(&erasures).await;
+        }
+    }
+
+    /// Returns what tells a cache of erasures.
+    pub fn erasures(&self) -> Erasures {
+        Erasures::new(self.context.rights.keys())
     }
 
     /// Returns the rights and keys that are in force.

@@ -53,7 +53,7 @@ pub(crate) struct ReadPool<T> {
     what: &'static str,
     permits: FairSemaphore,
     /// The objects that no read is using. There are never more than the maximum number of concurrent reads.
-    idle: Arc<Mutex<Vec<T>>>,
+    idle: Mutex<Arc<Mutex<Vec<T>>>>,
 }
 
 impl<T: Send + 'static> ReadPool<T> {
@@ -63,7 +63,14 @@ impl<T: Send + 'static> ReadPool<T> {
 
     pub(crate) fn with_size(what: &'static str, per_core: usize) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        ReadPool { what, permits: FairSemaphore::new(cores.max(2) * per_core), idle: Arc::default() }
+        ReadPool { what, permits: FairSemaphore::new(cores.max(2) * per_core), idle: Mutex::default() }
+    }
+
+    /// Drops all objects. Those in use return to the old list, which ends with the last of their reads.
+    pub(crate) fn discard_all(&self) {
+        let old = std::mem::take(&mut *self.idle.lock());
+        // Closing thousands of databases takes a while.
+        drop(threads::spawn_blocking(move || drop(old)));
     }
 
     /// Reads a snapshot of this node's newest state. Uses an idle `T`, or else creates one with `make`. Waits until the deadline at most.
@@ -100,9 +107,10 @@ impl<T: Send + 'static> ReadPool<T> {
         };
         let waiting = tokio::time::timeout_at(deadline, self.permits.acquire(user));
         let permit = waiting.await.map_err(|_| late())??;
-        let kept = self.idle.lock().pop();
+        let idle = self.idle.lock().clone();
+        let kept = idle.lock().pop();
         let mut tool = kept.map_or_else(make, Ok)?;
-        let (state, idle) = (shard.state().clone(), self.idle.clone());
+        let state = shard.state().clone();
         let answered = threads::spawn_blocking(move || {
             let _permit = permit;
             let outcome = read(&mut tool, &state);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cirrus_access::baton::BatonKeys;
 use cirrus_cluster::Routed;
+use cirrus_evaluator::Erasures;
 use cirrus_limiter::Permit;
 use cirrus_machine::threads;
 use cirrus_node::ClusterNode;
@@ -253,6 +254,11 @@ impl Frontend {
     /// Returns the node's time, in Unix milliseconds.
     pub fn now_ms(&self) -> u64 {
         self.node.cluster().now_ms()
+    }
+
+    /// Returns what tells a protocol's caches of erasures.
+    pub fn erasures(&self) -> Erasures {
+        self.node.evaluators().erasures()
     }
 
     /// Returns the limits on databases.

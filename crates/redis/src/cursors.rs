@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use cirrus_limiter::{FairCache, Tenant};
+use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::SlotRange;
 
 const BYTES_MAX: usize = 4 << 20;
@@ -28,6 +29,11 @@ impl Cursors {
         let bytes = size(&position);
         self.positions.insert(tenant, cursor, position, bytes, now_ms);
         cursor
+    }
+
+    /// Drops the cursors that hold the name of an erased user's key.
+    pub fn forget_users(&mut self, is_erased: &dyn Fn(&[u8]) -> bool) {
+        self.positions.remove_if(|(next_key, _)| is_erased(routing_key(next_key)));
     }
 
     /// Returns where a scan of a prefix goes on, if that is known.

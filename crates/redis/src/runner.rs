@@ -112,6 +112,15 @@ impl<S: Scripts> Runner<S> {
         self.missing.begin_command(tx);
     }
 
+    /// Drops the cursors of erased users, and all compiled scripts, whose sources come with each request anyway.
+    pub fn forget_users(&mut self, is_erased: &dyn Fn(&[u8]) -> bool)
+    where
+        S: Default,
+    {
+        self.cursors.forget_users(is_erased);
+        self.scripts = S::default();
+    }
+
     /// Must be called after each of them that takes effect.
     pub fn end_command(&mut self, tx: &Transaction<'_>, start: Savepoint) {
         if !self.missing.is_empty() {

@@ -40,6 +40,8 @@ pub trait Backend: Send + Sync {
     fn reserve(&self, reservation: &mut Reservation, bytes: usize) -> Result<(), Failure> {
         reservation.try_resize(self.buffers(), self.tenant(), bytes.saturating_sub(FREE_BYTES).div_ceil(1024))
     }
+    /// Returns how often the only user of the caller's token has been erased; 0 for other callers.
+    fn erasures(&self) -> u32;
     /// Returns why the caller's credentials no longer count, if that is so.
     fn revocation(&self) -> Option<Failure>;
     /// Counts a command that this node answers by itself, once the caller's credentials, share and quota allow it.

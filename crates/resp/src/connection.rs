@@ -208,6 +208,7 @@ impl Connection<'_> {
             if let Some(failure) = self.session.backend().revocation() {
                 return Box::pin(self.close_with(failure.into())).await;
             }
+            self.session.tenant.forget_scripts_if_erased();
             self.is_verified = true;
         }
 

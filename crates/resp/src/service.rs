@@ -60,6 +60,17 @@ impl Service {
         })
     }
 
+    /// Drops the cursors and the scripts of erased users.
+    pub fn forget_users(&self, is_erased: &dyn Fn(&[u8]) -> bool) {
+        self.cursors.lock().forget_users(is_erased);
+
+        let tenants = self.tenants.lock();
+        let active = tenants.active.values().map(|(tenant, _)| tenant);
+        for tenant in active.chain(tenants.idle.values()) {
+            tenant.forget_scripts_if_erased();
+        }
+    }
+
     /// Counts a connection for a caller, until it leaves.
     pub(crate) fn join(&self, backend: Arc<dyn Backend>) -> Arc<Tenant> {
         let Tenants { active, idle } = &mut *self.tenants.lock();

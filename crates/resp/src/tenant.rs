@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -28,6 +29,8 @@ pub(crate) struct Tenant {
     pub(crate) clients: Mutex<BTreeMap<u64, Arc<Client>>>,
     pub(crate) scripts: Mutex<ScriptCache>,
     pub(crate) config: Mutex<Config>,
+    /// How often the caller's user had been erased when the scripts were last checked.
+    erasures: AtomicU32,
 }
 
 impl Tenant {
@@ -46,6 +49,7 @@ impl Tenant {
         let (clients, scripts, config) = Default::default();
         Arc::new(Tenant {
             lanes: Lanes::new(backend.clone()),
+            erasures: AtomicU32::new(backend.erasures()),
             backend,
             waiters,
             changes,
@@ -55,6 +59,20 @@ impl Tenant {
             scripts,
             config,
         })
+    }
+
+    /// A script's text may contain its user's data, so the name's next holder must not find it.
+    pub(crate) fn forget_scripts_if_erased(&self) {
+        let erasures = self.backend.erasures();
+        if erasures == 0 {
+            return;
+        }
+
+        let mut scripts = self.scripts.lock();
+        if self.erasures.load(Ordering::Relaxed) < erasures {
+            self.erasures.store(erasures, Ordering::Relaxed);
+            *scripts = ScriptCache::default();
+        }
     }
 
     pub(crate) fn clients(&self) -> Vec<Arc<Client>> {

@@ -34,6 +34,15 @@ impl RedisPort {
         }
     }
 
+    /// Empties the caches of users who are erased, until the future is dropped.
+    pub(crate) async fn forget_erased_users(self) {
+        let mut erasures = self.frontend.erasures();
+        loop {
+            erasures.changed().await;
+            self.service.forget_users(&|user| erasures.of_user(user) > 0);
+        }
+    }
+
     /// Serves a connection until it ends.
     pub(crate) async fn serve(&self, stream: Box<dyn Stream>, address: String, transport: &dyn Transport) {
         cirrus_resp::serve(self.service.clone(), stream, address, &Accepted(self, transport)).await;
@@ -80,6 +89,11 @@ impl Backend for LoggedIn {
 
     fn buffers(&self) -> &Limiter {
         &self.buffers
+    }
+
+    fn erasures(&self) -> u32 {
+        let user = self.session.client().only_user();
+        if user.is_empty() { 0 } else { self.frontend.erasures().of_user(user) }
     }
 
     fn revocation(&self) -> Option<Failure> {

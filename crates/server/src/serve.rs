@@ -111,6 +111,7 @@ pub async fn run(
     if let Some((listener, own)) = redis_listener.zip(redis_address) {
         let connections = Connections::new(listener, table("redis", Protocol::Pooled, connections_max));
         let port = RedisPort::new(&running.frontend, &config, i32::from(own.port()) - i32::from(grpc_address.port()));
+        background.spawn(port.clone().forget_erased_users());
         background.spawn(serve_each(connections, tls.clone(), move |stream, state| {
             let (port, peer) = (port.clone(), state.peer.get().map(ToString::to_string).unwrap_or_default());
             async move { port.serve(stream, peer, &*state).await }

@@ -23,7 +23,10 @@ pub(crate) struct CallControls(Mutex<HashMap<RuntimeId, Arc<CallControl>>>);
 
 impl CallControls {
     pub(crate) fn register(&self, runtime: RuntimeId, control: Arc<CallControl>) {
-        self.0.lock().insert(runtime, control);
+        let mut controls = self.0.lock();
+        // Nobody else has the control of a runtime that was dropped.
+        controls.retain(|_, control| Arc::strong_count(control) > 1);
+        controls.insert(runtime, control);
     }
 
     pub(crate) fn running(&self, node_id: u64, map: &ShardMap) -> Vec<RunningCall> {

@@ -34,6 +34,7 @@ use super::last_exchange::LastExchange;
 use super::target::{CommitId, CopyPermit, Target};
 use super::transaction::{Beginning, SqlTransaction, Temporary, UNCONTENDED_IDLE_MAX};
 use crate::databases::messages::database_id;
+use crate::erasures::Erasures;
 
 /// A handle only counts for its database, and for the name of its caller.
 type Key = (Bytes, DatabaseId, String);
@@ -150,6 +151,27 @@ impl SqlConnections {
             earlier.abort();
         }
         metrics::gauge!("cirrus_sql_connections").set(all.len() as f64);
+    }
+
+    /// Ends the connections that began before their user was erased.
+    pub(crate) async fn forget_erased(&self, erasures: &Erasures) {
+        let all: Vec<(Key, Slot)> =
+            self.kept.lock().iter().map(|(key, (slot, _))| (key.clone(), slot.clone())).collect();
+        for (key, slot) in all {
+            let (_, database, _) = &key;
+            let count = erasures.of_user(&database.user);
+            // This must not wait for the statements of other users.
+            if count == 0 {
+                continue;
+            }
+
+            let mut kept = slot.lock().await;
+            let (_, _, count_at_start) = kept.epoch;
+            if count_at_start < count {
+                kept.clear();
+                self.remove(&key);
+            }
+        }
     }
 
     fn remove(&self, key: &Key) {

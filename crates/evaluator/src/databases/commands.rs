@@ -96,6 +96,15 @@ impl SqlCommands {
         SqlCommands { meters: Some(SqlMeters::new(owner)), ..SqlCommands::for_preparation(limits, schemas) }
     }
 
+    /// Closes the open databases, whose caches hold unencrypted pages.
+    pub(crate) fn close_all(&mut self) {
+        let Some(databases) = &mut self.databases else { return };
+        databases.close_all();
+        if let Some(meters) = &mut self.meters {
+            meters.follow(databases);
+        }
+    }
+
     /// Creates the databases on which one slow command is prepared.
     pub(crate) fn for_preparation(limits: SqlLimits, schemas: Schemas) -> Self {
         SqlCommands {

@@ -12,6 +12,7 @@ use cirrus_proto::{Failure, Reason};
 
 use super::ShardEvaluator;
 use crate::databases::database_id;
+use crate::erasures::Erasures;
 use cirrus_engine::tables::{self, UserData, may_load};
 
 /// Maximum number of keys that one command clears.
@@ -69,6 +70,20 @@ fn clear(slots: Option<SlotRange>, transaction: &mut Transaction<'_>) -> Result<
 }
 
 impl ShardEvaluator {
+    /// Drops what the leader has in memory of an erased user. Each erasure ends with a command that names nobody.
+    pub(super) fn forget_erased(&mut self, user: &[u8]) {
+        if !user.is_empty() {
+            self.stored.forget(self.shard_id, user);
+            return;
+        }
+
+        self.sql.close_all();
+        if let Some(redis) = &mut self.redis {
+            let erasures = Erasures::new(self.rights.keys());
+            redis.forget_users(&|user| erasures.of_user(user) > 0);
+        }
+    }
+
     pub(super) fn restore_user(
         &mut self,
         command: &RestoreUser,

@@ -41,6 +41,11 @@ impl ReadCalls {
         ReadCalls { context, controls, sql, pool: ReadPool::new("call"), made: AtomicU32::new(0) }
     }
 
+    /// Drops all runtimes, and their open databases.
+    pub(crate) fn discard_caches(&self) {
+        self.pool.discard_all();
+    }
+
     /// Runs the call on this node's newest state. Waits for its turn until the deadline.
     ///
     /// # Errors

@@ -52,6 +52,11 @@ impl SqlReads {
         SqlReads { limits, catalog, shares, large, pool: ReadPool::new("query") }
     }
 
+    /// Closes all open databases.
+    pub(crate) fn discard_caches(&self) {
+        self.pool.discard_all();
+    }
+
     /// Answers an SQL query from this node's newest state. Waits for its turn until the deadline.
     ///
     /// # Errors

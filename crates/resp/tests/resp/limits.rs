@@ -137,3 +137,14 @@ async fn a_command_that_waits_for_its_quota_ends_with_its_connection() -> Result
     .await?;
     other.expect("GET k", "before").await
 }
+
+#[tokio::test]
+async fn an_erased_users_scripts_are_gone() -> Result<()> {
+    let node = Node::new();
+    let mut ada = connect(&node);
+    let sha1 = show(&ada.call("AUTH ada\nSCRIPT LOAD \"return 'secret'\"").await?);
+    ada.expect(&format!("EVALSHA {sha1} 0"), "secret").await?;
+
+    node.standing.lock().erasures += 1;
+    ada.expect(&format!("EVALSHA {sha1} 0"), "-NOSCRIPT…").await
+}

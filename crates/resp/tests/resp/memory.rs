@@ -41,6 +41,7 @@ pub(crate) struct Node {
 pub(crate) struct Standing {
     pub(crate) is_revoked: bool,
     pub(crate) is_over_quota: bool,
+    pub(crate) erasures: u32,
 }
 
 impl Node {
@@ -97,6 +98,10 @@ impl Backend for Node {
 
     fn buffers(&self) -> &Limiter {
         &self.buffers
+    }
+
+    fn erasures(&self) -> u32 {
+        self.standing.lock().erasures
     }
 
     fn revocation(&self) -> Option<Failure> {

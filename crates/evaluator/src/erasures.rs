@@ -1,0 +1,43 @@
+//! Tells caches of erasures. Destroying a user's key does not reach what a node holds unencrypted in its memory.
+
+use std::time::Duration;
+
+use cirrus_encryption::Keys;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Follows the erasures in this node's key ring.
+#[derive(Clone)]
+pub struct Erasures {
+    keys: Keys,
+    /// The number of all erasures when [`Erasures::changed`] last returned.
+    seen: u64,
+}
+
+impl Erasures {
+    pub(crate) fn new(keys: &Keys) -> Erasures {
+        Erasures { keys: keys.clone(), seen: 0 }
+    }
+
+    /// Returns how often a user has been erased, as far as this node knows.
+    pub fn of_user(&self, user: &[u8]) -> u32 {
+        // Hashing the name is needless while nobody has been erased.
+        let ring = self.keys.held().filter(|ring| ring.generations().next().is_some());
+        ring.map_or(0, |ring| ring.generation(ring.leaf(user)))
+    }
+
+    /// Waits until somebody has been erased since this last returned.
+    pub async fn changed(&mut self) {
+        if !self.keys.encrypts() {
+            return std::future::pending().await;
+        }
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let total = self.keys.held().map_or(0, |ring| ring.generations().map(|(_, count)| u64::from(count)).sum());
+            if total != self.seen {
+                self.seen = total;
+                return;
+            }
+        }
+    }
+}
