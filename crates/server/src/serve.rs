@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_frontend::Answers;
+use cirrus_limiter::Limiter;
 use cirrus_machine::Machine;
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_security::SecurityConfig;
@@ -27,10 +28,12 @@ use crate::telemetry::traces::Traces;
 use crate::telemetry::{logging, metrics};
 use crate::{grpc, memcached, peers, sphivedb};
 
-/// Maximum number of connections from probes, metrics scrapers and clients without gRPC.
+/// Maximum number of connections from probes, metrics scrapers and clients without gRPC, besides those of subscriptions.
 const HTTP_CONNECTIONS_MAX: usize = 1024;
 /// Maximum number of concurrent HTTP requests from clients. The remaining connections are reserved for probes and scrapers.
 const HTTP_REQUESTS_MAX: usize = HTTP_CONNECTIONS_MAX - 64;
+/// Subscriptions leave this many open files to storage, even while all ports are full.
+const STORAGE_FILES_MIN: usize = 2048;
 
 /// Runs a node until `shutdown` completes. After that, hands over the node's leadership, finishes its requests, and stops it.
 ///
@@ -50,7 +53,9 @@ pub async fn run(
     let ports = [&config.listen, &config.redis.listen, &config.memcached.listen]
         .into_iter()
         .filter(|address| !address.is_empty());
-    let connections_max = config.limits.connections.min(connections_by_files() / ports.count());
+    let files = raise_open_files_limit();
+    // The other half of the files is for storage and HTTP.
+    let connections_max = config.limits.connections.min(files / 2 / ports.count());
 
     let (grpc_listener, grpc_address) = listen(&config.listen).await?;
     let (http_listener, http_address) = listen(&config.http_listen).await?;
@@ -79,8 +84,11 @@ pub async fn run(
     let answers = Answers::new(limits.answer_bytes_per_connection, limits.answer_bytes);
     let timeouts = Timeouts::new(Duration::from_millis(limits.answer_idle_ms));
     let table = |name, protocol, most| ConnectionTable::new(name, protocol, most, timeouts, Arc::clone(&answers));
-    let http_connections = Connections::new(http_listener, table("http", Protocol::Http1, HTTP_CONNECTIONS_MAX));
-    let gateway = Arc::new(Gateway::new(HttpHosts::of(&config), HTTP_REQUESTS_MAX));
+    let subscriptions =
+        Limiter::with_metric("subscriptions over HTTP", limits.connections.min(subscriptions_by_files(files)));
+    let http_table = table("http", Protocol::Http1, HTTP_CONNECTIONS_MAX).with_slots_for(subscriptions.clone());
+    let http_connections = Connections::new(http_listener, http_table);
+    let gateway = Arc::new(Gateway::new(HttpHosts::of(&config), HTTP_REQUESTS_MAX, subscriptions));
     let for_pages = http::api::router(gateway.clone())
         .merge(grpc::web::router(gateway.clone()))
         .merge(http::libsql::router(gateway.clone()));
@@ -218,9 +226,14 @@ pub(crate) fn node_config(
     }
 }
 
-/// Raises the limit on open files as far as the system allows. Returns how many of these files may be connections: half of them, since
-/// storage needs the other half.
-fn connections_by_files() -> usize {
+/// Returns how many subscriptions over HTTP fit into a limit on open files. Even a low limit allows some.
+fn subscriptions_by_files(files: usize) -> usize {
+    let left = (files / 2).saturating_sub(HTTP_CONNECTIONS_MAX + STORAGE_FILES_MIN);
+    left.max(files / 8)
+}
+
+/// Raises the limit on open files as far as the system allows, and returns it.
+fn raise_open_files_limit() -> usize {
     let (soft, hard) = match getrlimit(Resource::RLIMIT_NOFILE) {
         Ok(limits) => limits,
         Err(error) => {
@@ -235,7 +248,7 @@ fn connections_by_files() -> usize {
     if files < 4096 {
         tracing::warn!(files, "the limit on open files is low; raise it (ulimit -n)");
     }
-    usize::try_from(files / 2).unwrap_or(usize::MAX)
+    usize::try_from(files).unwrap_or(usize::MAX)
 }
 
 async fn listen_if_set(address: &str) -> Result<Option<(tokio::net::TcpListener, SocketAddr)>, ServeError> {

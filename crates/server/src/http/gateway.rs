@@ -20,6 +20,7 @@ pub(crate) struct Gateway {
     frontend: OnceLock<Arc<Frontend>>,
     hosts: HttpHosts,
     requests: Limiter,
+    subscriptions: Limiter,
 }
 
 /// A complete request of a known client, which no web page from another site has sent.
@@ -34,8 +35,13 @@ pub(crate) struct Received {
 impl Gateway {
     /// `requests_max` must be below the listener's maximum number of connections. Otherwise, clients that wait for their answers could
     /// occupy all connections, and probes would fail.
-    pub(crate) fn new(hosts: HttpHosts, requests_max: usize) -> Gateway {
-        Gateway { frontend: OnceLock::new(), hosts, requests: Limiter::with_metric("http", requests_max) }
+    pub(crate) fn new(hosts: HttpHosts, requests_max: usize, subscriptions: Limiter) -> Gateway {
+        Gateway {
+            frontend: OnceLock::new(),
+            hosts,
+            requests: Limiter::with_metric("http", requests_max),
+            subscriptions,
+        }
     }
 
     /// Lets requests in, once the node has started.
@@ -57,7 +63,8 @@ impl Gateway {
             self.frontend.get().ok_or_else(|| Failure::new(Reason::NotReady, "the node is starting"))?.clone();
         let client =
             frontend.authenticate(&HeaderCredentials(&parts.headers, Some(connection)), parts.uri.path()).await?;
-        *connection.permit.lock() = Some(self.requests.try_acquire(client.tenant())?);
+        let limiter = if is_subscription(parts.uri.path()) { &self.subscriptions } else { &self.requests };
+        *connection.permit.lock() = Some(limiter.try_acquire(client.tenant())?);
         connection.belongs_to(client.tenant());
         let body = whole_bodies::read(body, bytes_max(&frontend), frontend.bodies(), client.tenant()).await?;
         connection.received_request();
@@ -65,5 +72,25 @@ impl Gateway {
         let head =
             RequestHead { client, timeout: None, is_forwarded: false, origin: Some(connection.origin(0)), trace };
         Ok(Received { frontend, head, headers: parts.headers, uri: parts.uri, body })
+    }
+}
+
+/// Whether a path is answered with server-sent events.
+pub(super) fn has_events(path: &str) -> bool {
+    let Some(rest) = path.strip_prefix("/v1/") else { return false };
+    let mut segments = rest.split('/');
+    match segments.next() {
+        Some("watch") => segments.next().is_none(),
+        Some("call") => segments.skip(1).eq(["live"]),
+        Some("sql") => segments.skip(2).eq(["live"]),
+        _ => false,
+    }
+}
+
+/// Whether the answer lasts for as long as a page is open. Such requests have a limit of their own, so that they keep no write out.
+fn is_subscription(path: &str) -> bool {
+    match path.strip_prefix("/cirrus.v1.").and_then(|name| name.split_once('/')) {
+        Some((_service, method)) => matches!(method, "Subscribe" | "Watch" | "Follow" | "FollowLogs" | "FollowAudit"),
+        None => has_events(path),
     }
 }

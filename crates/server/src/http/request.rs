@@ -13,7 +13,7 @@ use cirrus_proto::{Failure, Reason};
 use serde_json::Value;
 
 use super::conversion::Converter;
-use super::gateway::{Gateway, Received};
+use super::gateway::{Gateway, Received, has_events};
 use super::parameters::{Parameters, segment};
 use super::problem::Problem;
 
@@ -49,8 +49,7 @@ impl FromRequest<Arc<Gateway>> for ApiRequest {
 /// Moves a token from the query to the headers (RFC 6750, section 2.3). Only `EventSource` needs that, and addresses end up in logs, so
 /// other requests refuse the parameter.
 fn take_token(mut parameters: Parameters, request: &mut Request) -> Result<Parameters, Failure> {
-    let segments: Vec<&str> = request.uri().path().split('/').skip(2).collect();
-    let has_events = matches!(segments[..], ["watch"] | ["sql", _, _, "live"] | ["call", _, "live"]);
+    let has_events = has_events(request.uri().path());
     if let Some(token) = has_events.then(|| parameters.bytes(ACCESS_TOKEN)).transpose()?.flatten() {
         let value = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat());
         let value = value.map_err(|_| Failure::invalid_field(ACCESS_TOKEN, "is no token"))?;

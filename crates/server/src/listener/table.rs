@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use cirrus_frontend::Answers;
-use cirrus_limiter::Tenant;
+use cirrus_limiter::{Limiter, Tenant};
 use metrics::{Counter, Gauge};
 use nix::sys::socket::{Shutdown, shutdown};
 use tokio::net::TcpStream;
@@ -101,6 +101,8 @@ fn greedy_tenant(open: &BTreeMap<u64, Open>, amount: impl Fn(&ConnectionState) -
 pub(crate) struct ConnectionTable {
     pub(crate) protocol: Protocol,
     most: usize,
+    /// Each of its permits adds a slot.
+    subscriptions: Option<Limiter>,
     /// Number of bytes that a client must send before it may be silent. HTTP/1 has no such number: the client must send a complete request.
     opening_bytes: u64,
     timeouts: Timeouts,
@@ -135,6 +137,7 @@ impl ConnectionTable {
         ConnectionTable {
             protocol,
             most,
+            subscriptions: None,
             opening_bytes: match protocol {
                 Protocol::Http1 => u64::MAX,
                 Protocol::Http2 => HTTP2_OPENING_BYTES,
@@ -149,6 +152,11 @@ impl ConnectionTable {
         }
     }
 
+    /// Gives the connections that hold these permits slots of their own. Strangers, whose unfinished requests take memory, get no more.
+    pub(crate) fn with_slots_for(self, subscriptions: Limiter) -> ConnectionTable {
+        ConnectionTable { subscriptions: Some(subscriptions), ..self }
+    }
+
     pub(crate) fn check_interval(&self) -> Duration {
         self.timeouts.check_interval
     }
@@ -161,7 +169,7 @@ impl ConnectionTable {
     /// `None` if all slots are taken, and no connection may be closed to free one.
     pub(crate) fn take(&self, number: u64, stream: &TcpStream) -> Option<Arc<ConnectionState>> {
         let mut open = self.open();
-        if open.len() >= self.most {
+        if open.len() >= self.most + self.subscriptions.as_ref().map_or(0, Limiter::in_use) {
             let Some(displaced) = self.displaceable(&open) else {
                 self.refused.increment(1);
                 return None;
@@ -198,12 +206,16 @@ impl ConnectionTable {
             phase::LINK => state.received.load(Ordering::Relaxed) < LINK_OPENING_BYTES,
             _ => false,
         };
-        oldest(never_requested)
-            .or_else(|| oldest(|state| state.phase.load(Ordering::Relaxed) == phase::ANSWERED))
-            .or_else(|| {
-                let greedy = greedy_tenant(open, |_| 1)?;
-                open.iter().rfind(|(_, entry)| entry.state.tenant().id() == greedy).map(|(number, _)| *number)
-            })
+        let idle = oldest(|state| state.phase.load(Ordering::Relaxed) == phase::ANSWERED);
+
+        // Browsers keep the slots full of idle connections. Clients who connect at the same time must not replace each other then.
+        if idle.is_some() && open.values().filter(|entry| never_requested(&entry.state)).count() < self.most / 2 {
+            return idle;
+        }
+        oldest(never_requested).or(idle).or_else(|| {
+            let greedy = greedy_tenant(open, |_| 1)?;
+            open.iter().rfind(|(_, entry)| entry.state.tenant().id() == greedy).map(|(number, _)| *number)
+        })
     }
 
     /// Frees a connection's slot. Call it before closing the socket.

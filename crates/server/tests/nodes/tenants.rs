@@ -165,3 +165,19 @@ async fn the_answers_of_sphivedb_are_bounded_for_each_batch_and_each_user() {
     assert!(ask(&ada, "ada").await.contains("was dropped"));
     assert!(ask(&bob, "bob").await.contains(r#""result""#));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_whose_pages_have_all_its_subscriptions_can_still_write() {
+    let mut config = ServerConfig::default();
+    config.limits.connections = 64;
+    let node = Node::with_accounts(config).await;
+    let ada = node.token("shop", "ada").await.token;
+
+    let mut pages = Vec::new();
+    for _ in 0..64 {
+        pages.push(Box::pin(answer(node.begin_http(Some(&ada), "GET /v1/watch?user=ada", 0, "").await)));
+    }
+    let (refused, _, _open) = futures::future::select_all(pages).await;
+    assert!(refused.contains("subscriptions over HTTP"), "{refused}");
+    assert!(node.http(&ada, "PUT /v1/keys/ada", "v").await.starts_with("HTTP/1.0 200"));
+}
