@@ -120,7 +120,6 @@ impl ShardEvaluator {
             Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
             Kind::RemoveErased(request) => {
                 self.forget_erased(&request.user);
-                self.redis.iter_mut().for_each(|redis| redis.forget_scripts());
                 restores::remove_erased(request, transaction)?
             }
             Kind::Batch(request) if has_sql(request) => self.sql.batch(request, transaction)?,

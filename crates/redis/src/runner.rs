@@ -99,14 +99,6 @@ struct Unit<'r> {
 }
 
 impl<S: Scripts> Runner<S> {
-    /// Drops all that scripts have left in memory.
-    pub fn forget_scripts(&mut self)
-    where
-        S: Default,
-    {
-        self.scripts = S::default();
-    }
-
     /// Must be called before each of the shard's commands, of whatever kind.
     pub fn begin_command(&mut self, tx: &Transaction<'_>) {
         self.missing.begin_command(tx);
