@@ -265,7 +265,14 @@ async fn run_due_tick(shard: &Shard, schedule: &Schedule) -> Result<RunOutcome, 
     let mut done = None;
     if let schedules::Next::Run(_) = next(shard, schedule)?.0 {
         let slots = Some(SlotRange::of_key(&schedule.key));
-        done = Some(propose(shard, RunSchedule { name: schedule.name.clone(), slots, ..Default::default() }).await?);
+        done = Some(
+            propose(
+                shard,
+                routing_key(&schedule.key),
+                RunSchedule { name: schedule.name.clone(), slots, ..Default::default() },
+            )
+            .await?,
+        );
     }
     let (next, now_ms) = next(shard, schedule)?;
     let wait = match next {
@@ -285,9 +292,10 @@ fn next(shard: &Shard, schedule: &Schedule) -> Result<(schedules::Next, u64), Fa
     Ok((schedules::next(schedule, progress.as_ref(), head.clock_ms), head.clock_ms))
 }
 
-async fn propose(shard: &Shard, turn: RunSchedule) -> Result<ScheduleTurn, Failure> {
+/// `user` is empty if the turn runs nobody's code.
+async fn propose(shard: &Shard, user: &[u8], turn: RunSchedule) -> Result<ScheduleTurn, Failure> {
     let kind = Kind::RunSchedule(turn);
-    let executed = shard.execute(Command::own(kind), Instant::now() + COMMAND_TIMEOUT).await?;
+    let executed = shard.execute_on_behalf_of(user, Command::own(kind), Instant::now() + COMMAND_TIMEOUT).await?;
     match executed.reply.kind {
         Some(reply::Kind::ScheduleTurn(turn)) => Ok(turn),
         _ => Err(Failure::internal("a turn of a schedule answered with something else")),
@@ -306,7 +314,7 @@ async fn forget_gone(shard: &Shard, there: &HashSet<u64>) -> bool {
     };
     for (name, _) in gone {
         if let Err(failure) =
-            propose(shard, RunSchedule { name: name.clone(), forget: true, ..Default::default() }).await
+            propose(shard, b"", RunSchedule { name: name.clone(), forget: true, ..Default::default() }).await
         {
             log_failure(shard.id(), format_args!("dropping the schedule {name}"), &failure);
             return false;

@@ -188,7 +188,7 @@ impl Batcher {
 
             let began = now;
             now = Instant::now();
-            scheduler.charge(&envelope.command, time_taken(now - began, thread));
+            scheduler.charge(&envelope, time_taken(now - began, thread));
 
             let flow = match outcome {
                 Ok(outcome) => self.settle(envelope, outcome, scheduler, &mut batch),

@@ -63,8 +63,8 @@ pub(crate) struct Executor {
     pub(crate) mailbox: Mailbox,
     pub(crate) inbox: Inbox,
     pub(crate) window: Window,
-    /// When waiting commands may be proposed, if they only wait for the time to pass.
-    pub(crate) proposes_at: Option<Instant>,
+    /// When the window opens or a waiter is due, whichever comes first.
+    pub(crate) wakes_at: Option<Instant>,
     pub(crate) timer_notice: Arc<tokio::sync::Notify>,
     pub(crate) metrics: ExecutorMetrics,
 }
@@ -132,7 +132,7 @@ impl Executor {
     }
 
     async fn next_message(&mut self) -> Option<Message> {
-        match self.proposes_at.take() {
+        match self.wakes_at.take() {
             None => self.inbox.wait().await,
             Some(at) => tokio::time::timeout_at(at, self.inbox.wait()).await.unwrap_or(Some(Message::Due)),
         }
@@ -206,7 +206,7 @@ impl Executor {
             match self.window.departure(leading.in_flight, leading.overlay.bytes(), scheduler.runnable_count()) {
                 Departure::Now => {}
                 Departure::At(at) => {
-                    self.proposes_at = Some(at);
+                    self.wakes_at = Some(at);
                     break;
                 }
                 Departure::AfterOne => break,
@@ -228,7 +228,7 @@ impl Executor {
             self.window.note_proposed(batch.replies.len());
             self.propose(&mut leading, batch).await;
         }
-        self.proposes_at = self.proposes_at.into_iter().chain(scheduler.due_at()).min();
+        self.wakes_at = self.wakes_at.into_iter().chain(scheduler.due_at()).min();
 
         while let Some(task) = scheduler.take_task() {
             tokio::spawn(task);

@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use cirrus_engine::transactions::Boundary;
 use cirrus_limiter::{Limiter, Permit, Tenant};
+use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Reply};
 use cirrus_proto::{Failure, Reason};
 use tokio::sync::{mpsc, oneshot};
@@ -43,12 +45,6 @@ impl PipelineId {
     }
 }
 
-/// Returns the user of a command's first key or database; empty if it has neither.
-#[inline]
-pub(crate) fn user_of(command: &Command) -> &[u8] {
-    cirrus_engine::describe(command).scope().user()
-}
-
 /// A command on its way to the executor.
 pub(crate) struct Envelope {
     /// The command. It is shared with the caller, who may have to send it to another node.
@@ -59,6 +55,8 @@ pub(crate) struct Envelope {
     pub(crate) ticket: Arc<Ticket>,
     /// Its room in the mailbox.
     pub(crate) permit: Option<Permit>,
+    /// The user of a command that does not name one, such as a schedule's.
+    pub(crate) on_behalf_of: Option<Bytes>,
     pub(crate) pipeline: Option<PipelineId>,
     /// Set once the command has had to wait.
     pub(crate) place: Option<Place>,
@@ -86,6 +84,7 @@ impl Envelope {
             span: tracing::Span::current(),
             ticket: ticket.clone(),
             permit: None,
+            on_behalf_of: None,
             pipeline: None,
             place: None,
             acquires: None,
@@ -95,6 +94,17 @@ impl Envelope {
             run: None,
         });
         (envelope, Submitted { shard_id, reply, ticket, deadline })
+    }
+
+    /// Returns the user for whom the command counts: that of its first key or database. Empty if it has none.
+    #[inline]
+    pub(crate) fn user(&self) -> &[u8] {
+        self.on_behalf_of.as_deref().unwrap_or_else(|| cirrus_engine::describe(&self.command).scope().user())
+    }
+
+    /// Whether this is a later step of a SQL transaction. The commands that fill its user's share may be waiting for just that.
+    pub(crate) fn continues_sql_transaction(&self) -> bool {
+        matches!(self.command.kind, Some(Kind::SqlCommit(_))) && self.acquires.is_none()
     }
 
     /// Answers the client without evaluating the command. A client that has given up ignores this.
@@ -165,7 +175,7 @@ impl Mailbox {
 
     /// Queues a command. Fails immediately if the mailbox is full, or the command's user has its share of it.
     pub(crate) fn submit(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
-        let tenant = Tenant::of_user(user_of(&envelope.command));
+        let tenant = Tenant::of_user(envelope.user());
         let permit = self.limiter.try_acquire(tenant).map_err(|refusal| mailbox_full(refusal, "wait for the shard"))?;
         self.send(envelope, permit)
     }
@@ -231,7 +241,6 @@ impl Inbox {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use cirrus_proto::internal::v1::command::Kind;
     use cirrus_proto::v1::PutRequest;
 
     use super::*;

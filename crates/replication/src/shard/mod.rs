@@ -190,7 +190,7 @@ impl Shard {
             mailbox: mailbox.clone(),
             inbox,
             window: Window::new(group.clone(), context.links.clone()),
-            proposes_at: None,
+            wakes_at: None,
             timer_notice: context.timer_notice.clone(),
             metrics: ExecutorMetrics::new(shard_id),
         };

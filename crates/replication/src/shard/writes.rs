@@ -59,6 +59,14 @@ impl Shard {
         result.map_err(|failure| self.name_leader(failure))
     }
 
+    /// Like [`Shard::execute`], with the same errors, for a command that does not name its user. It takes turns with that user's others.
+    pub async fn execute_on_behalf_of(&self, user: &[u8], command: Command, deadline: Instant) -> CommandResult {
+        let (mut envelope, submitted) = Envelope::new(self.id, Arc::new(command), deadline);
+        envelope.on_behalf_of = Some(Bytes::copy_from_slice(user));
+        self.enqueue(envelope)?;
+        submitted.outcome().await.map_err(|failure| self.name_leader(failure))
+    }
+
     /// Like [`Shard::execute`], with the same errors. The command waits for its turn at the local lock with this key, and takes it.
     pub async fn execute_locking(
         &self,
@@ -97,6 +105,7 @@ impl Shard {
                 self.mailbox.submit_beyond_bound(envelope)
             }
             Some(Kind::Resolve(_)) => self.mailbox.submit_beyond_bound(envelope),
+            _ if envelope.continues_sql_transaction() => self.mailbox.submit_beyond_bound(envelope),
             _ => self.mailbox.submit(envelope),
         };
         queued.map_err(|failure| match failure.reason {

@@ -9,7 +9,7 @@ use cirrus_proto::{Failure, Reason};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc::error::SendError;
 
-use super::locking::holds_locks_until;
+use super::locking::lock_holders_deadline;
 use super::waiters::{TaskState, Wait};
 use super::{Arrival, Event, Place, Scheduler};
 use crate::shard::evaluator::{Deferral, Preparation};
@@ -161,7 +161,7 @@ impl Scheduler {
 
     fn wait_for_task(&mut self, envelope: Box<Envelope>) {
         // A task may take minutes, so a transaction releases its locks first. Its next attempt waits without them.
-        if holds_locks_until(&envelope).is_some() {
+        if lock_holders_deadline(&envelope).is_some() {
             return self.return_to_coordinator(envelope, RunOutcome::Conflict);
         }
         let deadline = envelope.deadline;
@@ -220,6 +220,7 @@ impl Scheduler {
             }
             None => self.finish(&envelope),
         }
+        // Only a Lock's coordinator reads this reply. That of a run reads the outcome.
         let reply = Reply { kind: Some(reply::Kind::Locked(Locked { conflicts: true, ..Locked::default() })) };
         envelope.answer(Ok(Executed { reply, applied_index: 0 }));
     }

@@ -57,12 +57,18 @@ impl LockRequest {
     }
 }
 
+#[derive(Clone)]
+pub(crate) struct Holder {
+    pub(super) request: Arc<LockRequest>,
+    pub(super) granted_at: Instant,
+}
+
 /// The holders of a shard's local locks, by key.
 #[derive(Default)]
-pub(crate) struct LocalLocks(BTreeMap<Bytes, Arc<LockRequest>>);
+pub(crate) struct LocalLocks(BTreeMap<Bytes, Holder>);
 
 impl LocalLocks {
-    pub(crate) fn holder(&self, key: &[u8]) -> Option<&Arc<LockRequest>> {
+    pub(crate) fn holder(&self, key: &[u8]) -> Option<&Holder> {
         self.0.get(key)
     }
 
@@ -71,13 +77,14 @@ impl LocalLocks {
         if request.is_dropped.load(Ordering::Acquire) {
             return;
         }
-        let other_holder = self.0.insert(request.key.clone(), request.clone());
+        let other_holder =
+            self.0.insert(request.key.clone(), Holder { request: request.clone(), granted_at: Instant::now() });
         assert!(other_holder.is_none(), "a command was evaluated while the lock that it takes was held");
     }
 
     /// Does nothing if the request was never granted.
     pub(super) fn release(&mut self, request: &LockRequest) {
-        if self.holder(&request.key).is_some_and(|holder| holder.id == request.id) {
+        if self.holder(&request.key).is_some_and(|holder| holder.request.id == request.id) {
             self.0.remove(&request.key);
         }
     }

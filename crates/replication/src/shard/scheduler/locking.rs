@@ -11,7 +11,7 @@
 //! | 4 | C holds it | D holds it | |
 //!
 //! If B lasted for a minute, C would wait for a transaction that it has nothing to do with. So a reservation is only in force during its
-//! waiter's grace period ([`Waiters::set_wait`](super::Waiters::set_wait)). The same period bounds how long a transaction that holds
+//! waiter's grace period (`Waiters::begin_grace`). The same period bounds how long a transaction that holds
 //! users' locks waits for a local lock, which also ends any deadlock between the two kinds.
 
 use std::time::Duration;
@@ -33,7 +33,7 @@ const USER_LOCKS_RECHECK: Duration = Duration::from_secs(1);
 const RESERVATION_RECHECK: Duration = Duration::from_millis(50);
 
 /// If the command's transaction holds users' locks, returns until when it may wait for further ones.
-pub(super) fn holds_locks_until(envelope: &Envelope) -> Option<Instant> {
+pub(super) fn lock_holders_deadline(envelope: &Envelope) -> Option<Instant> {
     match (&envelope.run, &envelope.command.kind) {
         (Some(run), _) => run.parks_until,
         (None, Some(Kind::Lock(lock))) if !lock.may_wait => Some(envelope.deadline),
@@ -83,7 +83,7 @@ impl Scheduler {
         if let Some(Kind::Lock(lock)) = &envelope.command.kind {
             self.reserve_users(place, Footprint::of_lock(lock));
         }
-        if holds_locks_until(&envelope).is_some() {
+        if lock_holders_deadline(&envelope).is_some() {
             return self.return_to_coordinator(envelope, RunOutcome::Conflict);
         }
 
@@ -98,7 +98,7 @@ impl Scheduler {
         self.reserve_users(place, blocked.footprint);
 
         let mut due_at = now + USER_LOCKS_RECHECK;
-        if let Some(until) = holds_locks_until(&envelope) {
+        if let Some(until) = lock_holders_deadline(&envelope) {
             // A holder of the same age is this transaction's earlier attempt, whose release is on its way.
             let own_age = Place::first_of(place.age());
             let is_oldest = blocked.holders.values().all(|holder| own_age <= Place::first_of(*holder));
@@ -115,9 +115,10 @@ impl Scheduler {
         let holder = self.local_locks.holder(&key).expect("no lock is released during a batch").clone();
         let place = self.waiters.enlist(&mut envelope);
         self.reservation_of(place).local_locks.insert(key);
-        self.waiters.set_wait(place, Wait::LocalLock { holder: holder.id });
+        self.waiters.begin_grace(place, holder.granted_at);
 
         let waiter = self.waiters.get_mut(place);
+        waiter.wait = Wait::LocalLock { holder: holder.request.id };
         match limit {
             WaitLimit::Deadline => {}
             WaitLimit::Timeout { after, failure } => {
@@ -134,15 +135,16 @@ impl Scheduler {
             }
             gives_up_at = gives_up_at.min(timeout.at);
         }
-        if let Some(until) = holds_locks_until(&envelope) {
+        if let Some(until) = lock_holders_deadline(&envelope) {
             gives_up_at = until.min(waiter.grace_until);
-            if gives_up_at <= now {
+            // In its home shard, a transaction keeps its reservation between attempts, so it need not keep others waiting at all.
+            if envelope.run.is_some() || gives_up_at <= now {
                 return self.return_to_coordinator(envelope, RunOutcome::Conflict);
             }
         }
 
-        holder.note_waiter(gives_up_at);
-        self.block(envelope, Wait::LocalLock { holder: holder.id }, gives_up_at);
+        holder.request.note_waiter(gives_up_at);
+        self.block(envelope, Wait::LocalLock { holder: holder.request.id }, gives_up_at);
     }
 
     fn reserve_users(&mut self, place: Place, footprint: Footprint) {

@@ -12,7 +12,7 @@
 //! answer, however often it is evaluated and whatever it waits for.
 //!
 //! Invariants:
-//! - Waiters that may run are evaluated before new arrivals, the oldest first.
+//! - Waiters that may run are evaluated before new arrivals, the oldest first, for one time slice at a time.
 //! - A waiter reserves each lock that it has met, and no younger command takes a reserved lock. See `locking`.
 //! - The commands of a pipeline are done in the order of their arrival.
 //! - A user who has had a time slice goes behind all commands that have arrived by then.
@@ -48,7 +48,7 @@ use self::time_slices::TimeSlices;
 pub(crate) use self::waiters::Place;
 use self::waiters::{Wait, Waiters};
 use crate::errors::not_leader;
-use crate::shard::mailbox::{Envelope, Mailbox, Message, mailbox_full, user_of};
+use crate::shard::mailbox::{Envelope, Mailbox, Message, mailbox_full};
 use crate::shard::transactions::{ContentionMeter, Handover};
 
 /// Something that has happened outside the executor, and may let waiters go on.
@@ -67,6 +67,24 @@ enum Arrival {
     Prepared(Place),
     /// A user who gets its next time slice.
     NextSlice(Bytes),
+    /// The same for the waiters.
+    WaitersNextSlice,
+}
+
+/// The time slice that all waiters share. Without it, a release that wakes many users' commands would stop the shard for their sum.
+#[derive(PartialEq, Eq)]
+enum WaitersSlice {
+    Running { used: Duration },
+    Exhausted,
+    Queued,
+}
+
+impl WaitersSlice {
+    const FRESH: WaitersSlice = WaitersSlice::Running { used: Duration::ZERO };
+
+    fn is_running(&self) -> bool {
+        matches!(self, WaitersSlice::Running { .. })
+    }
 }
 
 /// The scheduler of one shard.
@@ -78,6 +96,7 @@ pub(crate) struct Scheduler {
     blocked: Limiter,
     local_locks: LocalLocks,
     slices: TimeSlices,
+    waiters_slice: WaitersSlice,
     /// The users with a command that is being prepared. Their other commands wait, since they would make its result outdated.
     slow_users: BTreeMap<Bytes, Place>,
     /// The preparations and tasks that the executor has not started yet.
@@ -105,6 +124,7 @@ impl Scheduler {
             blocked: Limiter::new("commands that wait for locks or other shards", mailbox.capacity()),
             local_locks: LocalLocks::default(),
             slices: TimeSlices::default(),
+            waiters_slice: WaitersSlice::FRESH,
             slow_users: BTreeMap::new(),
             preparations: VecDeque::new(),
             tasks: Vec::new(),
@@ -137,6 +157,10 @@ impl Scheduler {
         while let Some(user) = self.slices.take_newly_exhausted() {
             self.arrivals.push_back(Arrival::NextSlice(user));
         }
+        if self.waiters_slice == WaitersSlice::Exhausted {
+            self.waiters_slice = WaitersSlice::Queued;
+            self.arrivals.push_back(Arrival::WaitersNextSlice);
+        }
     }
 
     /// Returns when [`Self::advance`] must be called again at the latest.
@@ -155,14 +179,15 @@ impl Scheduler {
 
     /// Returns about how many commands [`Self::next`] may have. With 0, it has none.
     pub(crate) fn runnable_count(&self) -> usize {
-        self.waiters.woken_count() + self.arrivals.len()
+        let woken = if self.waiters_slice.is_running() { self.waiters.woken_count() } else { 0 };
+        woken + self.arrivals.len()
     }
 
     /// Returns the commands that are likely to be next.
     pub(crate) fn upcoming(&self) -> impl Iterator<Item = &Command> {
         let arrived = self.arrivals.iter().filter_map(|arrival| match arrival {
             Arrival::Command(envelope) => Some(&**envelope),
-            Arrival::Prepared(_) | Arrival::NextSlice(_) => None,
+            Arrival::Prepared(_) | Arrival::NextSlice(_) | Arrival::WaitersNextSlice => None,
         });
         self.waiters.woken().chain(arrived).map(|envelope| &*envelope.command)
     }
@@ -191,7 +216,9 @@ impl Scheduler {
 
     fn next_candidate(&mut self) -> Option<Box<Envelope>> {
         loop {
-            if let Some(envelope) = self.waiters.take_woken() {
+            if self.waiters_slice.is_running()
+                && let Some(envelope) = self.waiters.take_woken()
+            {
                 return Some(envelope);
             }
             match self.arrivals.pop_front()? {
@@ -201,6 +228,7 @@ impl Scheduler {
                 }
                 Arrival::Command(envelope) => return Some(envelope),
                 Arrival::Prepared(place) => self.waiters.wake(place),
+                Arrival::WaitersNextSlice => self.waiters_slice = WaitersSlice::FRESH,
                 Arrival::NextSlice(user) => {
                     self.slices.renew(&user);
                     self.waiters.wake_user(&user);
@@ -210,9 +238,14 @@ impl Scheduler {
     }
 
     /// Returns the command, unless it must stay behind another one of its pipeline or its user.
-    fn check_order(&mut self, envelope: Box<Envelope>) -> Option<Box<Envelope>> {
+    fn check_order(&mut self, mut envelope: Box<Envelope>) -> Option<Box<Envelope>> {
         if envelope.place.is_none() && envelope.pipeline.is_some_and(|id| self.waiters.has_pipeline(id)) {
-            let envelope = self.leave_mailbox(envelope)?;
+            // Keeping its order is no reason to refuse a command. If there is no other room, it stays in the mailbox.
+            if let Ok(permit) = self.blocked.try_acquire(Self::tenant_of(&envelope)) {
+                let place = self.waiters.enlist(&mut envelope);
+                self.waiters.get_mut(place).permit = Some(permit);
+                envelope.permit = None;
+            }
             self.waiters.park(envelope, Wait::Pipeline, None);
             return None;
         }
@@ -220,7 +253,7 @@ impl Scheduler {
             return Some(envelope);
         }
 
-        let user = user_of(&envelope.command);
+        let user = envelope.user();
         match self.slow_users.get(user).copied() {
             Some(slow) if envelope.place == Some(slow) => self.resume_user(user),
             None if !self.slices.is_exhausted(user) => {}
@@ -244,11 +277,12 @@ impl Scheduler {
             return Some(envelope);
         }
 
-        let user = match &envelope.command.kind {
-            Some(Kind::Lock(lock)) => lock.users.first().map_or(&[][..], |user| user),
-            _ => user_of(&envelope.command),
+        let permit = if envelope.continues_sql_transaction() {
+            Ok(self.blocked.acquire_beyond_limit())
+        } else {
+            self.blocked.try_acquire(Self::tenant_of(&envelope))
         };
-        match self.blocked.try_acquire(Tenant::of_user(user)) {
+        match permit {
             Ok(permit) => {
                 let place = self.waiters.enlist(&mut envelope);
                 self.waiters.get_mut(place).permit = Some(permit);
@@ -261,16 +295,37 @@ impl Scheduler {
         }
     }
 
+    /// Returns whose share of the blocked commands a command takes.
+    fn tenant_of(envelope: &Envelope) -> Tenant {
+        let user = match &envelope.command.kind {
+            Some(Kind::Lock(lock)) => lock.users.first().map_or(&[][..], |user| user),
+            _ => envelope.user(),
+        };
+        match envelope.command.caller.as_ref().filter(|caller| !caller.is_anonymous()) {
+            Some(caller) => Tenant::of_caller_for_user(Some(caller), user),
+            None => Tenant::of_user(user),
+        }
+    }
+
     /// Counts the time for which a command has occupied the executor towards its user's time slice.
     #[inline]
-    pub(crate) fn charge(&mut self, command: &Command, took: Duration) {
+    pub(crate) fn charge(&mut self, envelope: &Envelope, took: Duration) {
         if !TimeSlices::counts(took) {
             return;
         }
-        let user = user_of(command);
+        let user = envelope.user();
         self.slices.charge(user, took);
-        if self.slices.is_exhausted(user) {
-            // The user goes on once the executor has read its mailbox.
+        if let WaitersSlice::Running { used } = &mut self.waiters_slice
+            && envelope.place.is_some()
+        {
+            *used += took;
+            if *used >= TIME_SLICE {
+                self.waiters_slice = WaitersSlice::Exhausted;
+            }
+        }
+
+        if self.slices.is_exhausted(user) || self.waiters_slice == WaitersSlice::Exhausted {
+            // The next slice is queued once the executor has read its mailbox.
             self.mailbox.tell(Message::Due);
         }
     }
@@ -318,12 +373,13 @@ impl Scheduler {
         if envelope.run.is_some() {
             // The coordinator still has the client's command, and gives up the place when it answers.
             self.waiters.cancel_reservation(place);
-            self.waiters.set_wait(place, Wait::Elsewhere);
+            self.waiters.send_elsewhere(place);
         } else {
             self.vacate(place);
         }
     }
 
+    /// Removes a waiter that has its answer.
     fn vacate(&mut self, place: Place) {
         let Some(waiter) = self.waiters.remove(place) else { return };
         if self.slow_users.get(&waiter.user) == Some(&place) {
@@ -343,6 +399,7 @@ impl Scheduler {
         }
 
         self.slices = TimeSlices::default();
+        self.waiters_slice = WaitersSlice::FRESH;
         self.slow_users.clear();
         self.preparations.clear();
     }

@@ -234,7 +234,7 @@ async fn after_its_time_slice_a_user_goes_last() {
     }
     for _ in 0..2 {
         let envelope = shard.next().unwrap();
-        shard.scheduler.charge(&envelope.command, TIME_SLICE / 2);
+        shard.scheduler.charge(&envelope, TIME_SLICE / 2);
     }
     assert_eq!(shard.run(), ["{bob}1", "{ada}3"]);
 }
@@ -286,6 +286,36 @@ async fn a_command_keeps_its_place_while_it_locks_other_shards() {
     assert_eq!(shard.run(), ["second"]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_transaction_that_holds_users_does_not_wait_for_one_that_has_long_been_open() {
+    let mut shard = Harness::new();
+    let _lock = shard.begin("holder", "a");
+    shard.run();
+    tokio::time::advance(Duration::from_secs(4)).await;
+
+    shard.submit(Kind::Lock(Lock { may_wait: false, ..lock_on_ada(0) }), |_| {});
+    shard.defer_next(Deferral::LocalLock { key: "a".into(), limit: WaitLimit::Deadline });
+    assert!(shard.last_client_has_conflict());
+}
+
+#[tokio::test(start_paused = true)]
+async fn arrivals_pass_many_woken_waiters_but_do_not_take_their_locks() {
+    let mut shard = Harness::new();
+    let lock = shard.begin("holder", "a");
+    shard.write("first", "a");
+    shard.write("second", "a");
+    shard.run();
+    tokio::time::advance(Duration::from_secs(4)).await;
+
+    drop(lock);
+    let _later = shard.begin("later", "a");
+    shard.write("bystander", "");
+    let first = shard.next().unwrap();
+    shard.scheduler.charge(&first, TIME_SLICE);
+    shard.scheduler.finish(&first);
+    assert_eq!(shard.run(), ["bystander", "second", "later"]);
+}
+
 /// Two clients that run transactions on one lock, back to back.
 struct BusyLock {
     key: String,
@@ -330,8 +360,8 @@ proptest! {
     #[test]
     fn no_waiter_is_overtaken_without_bound(holds_ms in prop::collection::vec(20..1500u64, 2..5)) {
         let longest = Duration::from_millis(*holds_ms.iter().max().unwrap()).max(GRACE_MIN);
-        // Its grace period outlasts any transaction after three of them. Then it waits for one on each lock.
-        let bound = longest * (4 + holds_ms.len() as u32);
+        // Its grace period outlasts any transaction after four of them. Then it waits for one on each lock.
+        let bound = longest * (5 + holds_ms.len() as u32);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         prop_assert!(runtime.block_on(wait_among_transactions(&holds_ms, bound)).is_some());
     }

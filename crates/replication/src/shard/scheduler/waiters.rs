@@ -12,7 +12,7 @@ use cirrus_proto::internal::v1::Age;
 use cirrus_proto::internal::v1::command::Kind;
 use tokio::time::Instant;
 
-use crate::shard::mailbox::{Envelope, PipelineId, user_of};
+use crate::shard::mailbox::{Envelope, PipelineId};
 use crate::shard::submitted::Ticket;
 
 /// The shortest grace period: longer than a commit, or an application's ordinary transaction.
@@ -150,7 +150,7 @@ impl Waiters {
         }
         let waiter = Waiter {
             envelope: None,
-            user: Bytes::copy_from_slice(user_of(&envelope.command)),
+            user: Bytes::copy_from_slice(envelope.user()),
             wait: Wait::Executor,
             grace_until: Instant::now(),
             reservation: Reservation::default(),
@@ -185,32 +185,36 @@ impl Waiters {
     /// Keeps a command until something wakes it, or until `due_at`.
     pub(super) fn park(&mut self, mut envelope: Box<Envelope>, wait: Wait, due_at: Option<Instant>) {
         let place = self.enlist(&mut envelope);
-        self.set_wait(place, wait);
+        // Behind a local lock, the period counts from its grant. Behind the same transactions as before, it goes on.
+        let is_stuck = matches!(wait, Wait::UserLocks { .. }) && self.get(place).wait == wait;
+        if !is_stuck && !matches!(wait, Wait::LocalLock { .. }) {
+            self.begin_grace(place, Instant::now());
+        }
         self.set_due(place, due_at);
 
         let waiter = self.get_mut(place);
         assert!(waiter.envelope.is_none(), "two commands have one place");
         waiter.envelope = Some(envelope);
+        waiter.wait = wait;
         if waiter.permit.is_some() {
             waiter.ticket.mark_blocked();
         }
     }
 
-    /// Notes what a waiter waits for. Unless it is stuck behind the same lock holders as before, it gets a new grace period: half as long
-    /// as it has waited so far. So its grace periods grow until they outlast the transactions that keep passing it.
-    pub(super) fn set_wait(&mut self, place: Place, wait: Wait) {
+    /// Gives a waiter a grace period that counts from `start`, and is half as long as it had waited by then. So its grace periods grow
+    /// until they outlast the transactions that keep passing it, and one transaction that stays open earns it nothing.
+    pub(super) fn begin_grace(&mut self, place: Place, start: Instant) {
         let age = Duration::from_millis(self.now_ms.saturating_sub(place.began_at_ms));
-        let waiter = self.get_mut(place);
-        let is_stuck = waiter.wait == wait && matches!(wait, Wait::UserLocks { .. } | Wait::LocalLock { .. });
-        if !is_stuck {
-            waiter.grace_until = Instant::now() + GRACE_MIN.max(age / 2);
-        }
-        waiter.wait = wait;
+        let age_at_start = age.saturating_sub(start.elapsed());
+        self.get_mut(place).grace_until = start + GRACE_MIN.max(age_at_start / 2);
     }
 
     /// Notes that a command has left the executor. If it stays away beyond its grace period, it counts as blocked.
     pub(super) fn send_elsewhere(&mut self, place: Place) {
-        self.set_wait(place, Wait::Elsewhere);
+        if self.get(place).wait != Wait::Elsewhere {
+            self.get_mut(place).wait = Wait::Elsewhere;
+            self.begin_grace(place, Instant::now());
+        }
         self.set_due(place, Some(self.get(place).grace_until));
 
         // Wait-die already gives a transaction across shards its turn at users' locks, so it only keeps its local locks reserved.
@@ -236,8 +240,10 @@ impl Waiters {
             Some(age) => self.all.range(..Place::first_of(age)),
             None => self.all.range(..),
         };
-        let mut in_force = older.rev().filter(|(_, waiter)| now < waiter.grace_until && !waiter.is_abandoned());
-        in_force.find(|(_, waiter)| conflicts(&waiter.reservation)).map(|(place, _)| *place)
+        let mut conflicting =
+            older.rev().filter(|(_, waiter)| conflicts(&waiter.reservation) && !waiter.is_abandoned());
+        let in_force = conflicting.find(|(place, waiter)| now < waiter.grace_until || self.woken.contains(place));
+        in_force.map(|(place, _)| *place)
     }
 
     pub(super) fn cancel_reservation(&mut self, place: Place) {
