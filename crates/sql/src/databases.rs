@@ -12,18 +12,17 @@ use prost::Message as _;
 
 use crate::DatabaseId;
 use crate::cache::{Open, OpenDatabases};
+use crate::execution::{Access, run_statements};
 use crate::limits::budget::{Budget, Stop};
 use crate::limits::memory::Allowance;
 use crate::limits::spent::Spent;
 use crate::prepared::{Basis, Outcome, Preparation, Prepared};
 use crate::request::{Request, Staging};
 use crate::schema::{Schema, failure};
-use crate::sqlite::authorizer::{Authorizer, Mode};
-use crate::sqlite::connection::{self, OwnedConnection, Purpose};
+use crate::sqlite::authorizer::Authorizer;
 use crate::sqlite::errors;
 use crate::sqlite::file::{File, Written};
 use crate::sqlite::running::{Committed, Reads, Running, run};
-use crate::sqlite::session::Session;
 use crate::statement::{ResultSet, TakeParts};
 use crate::statistics::Statistics;
 use crate::storage::keys::{entry_key, page_prefix};
@@ -61,16 +60,6 @@ const _: () = {
     const fn can_be_sent<T: Send>() {}
     can_be_sent::<Databases>();
 };
-
-/// What a request may do.
-enum Access<'a, 'p> {
-    Execute,
-    /// Only read. If there is a callback, it receives the results as a stream.
-    Query {
-        parts: Option<&'a mut TakeParts<'p>>,
-        cpu_ms: u64,
-    },
-}
 
 /// The outcome of evaluating a request.
 struct Evaluated {
@@ -450,60 +439,4 @@ impl Databases {
         };
         Ok((results, pages.into_written(), open))
     }
-}
-
-/// If `schema` is set, upgrades the database to it, and then runs the statements. Also returns the connection, if the next request may use
-/// it.
-fn run_statements(
-    kept: Option<OwnedConnection>,
-    running: &Running<'_>,
-    request: Request<'_>,
-    access: Access<'_, '_>,
-    schema: Option<&Schema>,
-    entry: &StoredDatabase,
-    limits: &SqlLimits,
-) -> (Result<Vec<ResultSet>, Failure>, Option<OwnedConnection>) {
-    let opened = match kept {
-        Some(connection) => Ok(connection),
-        None => connection::open(entry.page_bytes as usize, Purpose::Requests, limits),
-    };
-    let connection = match opened {
-        Ok(connection) => connection,
-        Err(error) => return (Err(errors::failure(&error, running, limits)), None),
-    };
-    let (read_only, parts) = match access {
-        Access::Execute => (false, None),
-        Access::Query { parts, .. } => (true, parts),
-    };
-    let session = Session::new(&connection, running, limits).with_options(
-        request.types_as_written,
-        request.distinct_columns,
-        request.spent,
-    );
-    let session = session.with_parts(parts.map(|parts| parts as &mut TakeParts<'_>));
-    if let Err(failure) =
-        session.enforce_foreign_keys(request.schema.is_some_and(|schema| schema.has_foreign_keys(entry)))
-    {
-        return (Err(failure), None);
-    }
-    let results = session.run(request.statements, read_only, |session| {
-        let Some(schema) = schema else { return Ok(()) };
-        let statements_limit = running.budget.limit();
-        running.budget.restart(Duration::from_millis(limits.upgrade_cpu_ms).saturating_sub(request.spent.upgrade));
-        let upgraded = schema.upgrade(session, entry);
-        running.spent.set(Spent { upgrade: running.budget.used(), ..running.spent.get() });
-        running.budget.restart(statements_limit);
-        upgraded
-    });
-    let (rows, bytes) = session.reply();
-    running.spent.set(Spent { cpu: running.budget.used(), rows, bytes, ..running.spent.get() });
-    running.authorizer.enter(Mode::Internal);
-    connection::set_last_insert_rowid(&connection, 0);
-    // If a statement fails after SQLite has committed the upgrade, the connection contains pages that were never stored.
-    let spoiled = match &results {
-        Ok(_) => false,
-        Err(failure) => schema.is_some() || errors::spoils_connection(failure),
-    };
-    let clean = connection.is_autocommit() && !running.authorizer.noticed().temporary;
-    (results, (clean && !spoiled).then_some(connection))
 }

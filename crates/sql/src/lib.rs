@@ -42,6 +42,7 @@ mod cache;
 mod comparison;
 mod copy;
 mod databases;
+mod execution;
 mod functions;
 pub mod json_rpc;
 mod limits;
