@@ -216,6 +216,18 @@ impl Mailbox {
     }
 }
 
+/// Keeps the place of a command that has left the executor, until this is dropped.
+pub(crate) struct PlaceGuard {
+    pub(crate) place: Place,
+    pub(crate) mailbox: Mailbox,
+}
+
+impl Drop for PlaceGuard {
+    fn drop(&mut self) {
+        self.mailbox.notify(Event::Answered(self.place));
+    }
+}
+
 /// The receiving side of a mailbox.
 pub(crate) struct Inbox {
     receiver: mpsc::UnboundedReceiver<Message>,

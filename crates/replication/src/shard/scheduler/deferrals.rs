@@ -11,9 +11,9 @@ use tokio::sync::mpsc::error::SendError;
 
 use super::locking::lock_holders_deadline;
 use super::waiters::{TaskState, Wait};
-use super::{Arrival, Event, Place, Scheduler};
+use super::{Arrival, Event, Place, Prepared, Scheduler};
 use crate::shard::evaluator::{Deferral, Preparation};
-use crate::shard::mailbox::{Envelope, Executed, Mailbox};
+use crate::shard::mailbox::{Envelope, Executed, PlaceGuard};
 use crate::shard::transactions::{Handover, RunOutcome};
 
 /// Maximum number of a shard's preparations that run at once. Each user has at most one.
@@ -34,26 +34,6 @@ pub(crate) struct PreparationJob {
 pub(crate) struct RemoteView {
     pub(crate) data: Arc<RemoteData>,
     pub(crate) boundary: Boundary,
-}
-
-/// How a preparation has ended.
-pub(crate) enum Prepared {
-    Done(Box<dyn Preparation>),
-    /// It has missed data of other shards.
-    Incomplete(Needs),
-    Failed(Failure),
-}
-
-/// Keeps the place of a command that has left the executor, until this is dropped.
-pub(crate) struct PlaceGuard {
-    pub(crate) place: Place,
-    mailbox: Mailbox,
-}
-
-impl Drop for PlaceGuard {
-    fn drop(&mut self) {
-        self.mailbox.notify(Event::Answered(self.place));
-    }
 }
 
 impl Scheduler {

@@ -11,22 +11,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::Event;
+use super::{Event, LockRequest};
 use crate::shard::mailbox::Mailbox;
 
 /// An exclusive lock in the memory of a shard's leader. Dropping this releases it.
 pub struct LocalLock {
     pub(crate) request: Arc<LockRequest>,
     mailbox: Mailbox,
-}
-
-/// What a lock's holder and the scheduler share.
-pub(crate) struct LockRequest {
-    pub(super) id: u64,
-    pub(super) key: Bytes,
-    is_dropped: AtomicBool,
-    /// When the last of the commands that wait for the lock gives up.
-    wanted_until: Mutex<Option<Instant>>,
 }
 
 impl LocalLock {
@@ -47,13 +38,6 @@ impl Drop for LocalLock {
     fn drop(&mut self) {
         self.request.is_dropped.store(true, Ordering::Release);
         self.mailbox.notify(Event::Unlocked(self.request.clone()));
-    }
-}
-
-impl LockRequest {
-    pub(super) fn note_waiter(&self, gives_up_at: Instant) {
-        let mut wanted_until = self.wanted_until.lock();
-        *wanted_until = wanted_until.max(Some(gives_up_at));
     }
 }
 

@@ -19,6 +19,7 @@
 //! - A command that waits for a lock, a task or another shard takes no room in the mailbox.
 
 mod deferrals;
+mod events;
 mod local_locks;
 mod locking;
 #[cfg(test)]
@@ -40,25 +41,16 @@ use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-pub(crate) use self::deferrals::{PlaceGuard, PreparationJob, Prepared, RemoteView};
+pub(crate) use self::deferrals::{PreparationJob, RemoteView};
+pub(crate) use self::events::{Event, LockRequest, Place, Prepared};
 pub use self::local_locks::LocalLock;
-pub(crate) use self::local_locks::{LocalLocks, LockRequest};
+pub(crate) use self::local_locks::LocalLocks;
 pub(crate) use self::time_slices::TIME_SLICE;
 use self::time_slices::TimeSlices;
-pub(crate) use self::waiters::Place;
 use self::waiters::{Wait, Waiters};
 use crate::errors::not_leader;
 use crate::shard::mailbox::{Envelope, Mailbox, Message, mailbox_full};
 use crate::shard::transactions::{ContentionMeter, Handover};
-
-/// Something that has happened outside the executor, and may let waiters go on.
-pub(crate) enum Event {
-    Prepared(Place, Prepared),
-    TaskEnded(Place, Result<(), Failure>),
-    /// A command that had left the executor has its answer.
-    Answered(Place),
-    Unlocked(Arc<LockRequest>),
-}
 
 /// An entry of the first-in, first-out queue.
 enum Arrival {

@@ -12,31 +12,12 @@ use cirrus_proto::internal::v1::Age;
 use cirrus_proto::internal::v1::command::Kind;
 use tokio::time::Instant;
 
+use super::Place;
 use crate::shard::mailbox::{Envelope, PipelineId};
 use crate::shard::submitted::Ticket;
 
 /// The shortest grace period: longer than a commit, or an application's ordinary transaction.
 pub(super) const GRACE_MIN: Duration = Duration::from_millis(100);
-
-/// A waiter's position in the list. Older ones are smaller. A transaction across shards has the same age in all shards.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
-    began_at_ms: u64,
-    tie_breaker: u64,
-    /// Tells apart the Locks of one transaction.
-    serial: u64,
-}
-
-impl Place {
-    /// Returns a position before all waiters of this age, and after all older ones.
-    pub(super) fn first_of(age: Age) -> Place {
-        Place { began_at_ms: age.began_at_ms, tie_breaker: age.tie_breaker, serial: 0 }
-    }
-
-    pub(crate) fn age(self) -> Age {
-        Age { began_at_ms: self.began_at_ms, tie_breaker: self.tie_breaker }
-    }
-}
 
 /// What a waiter waits for, or has last waited for.
 #[derive(Debug, PartialEq, Eq)]

@@ -6,8 +6,7 @@ use cirrus_engine::transactions::Needs;
 use cirrus_proto::internal::v1::{Age, Command};
 use tokio::time::Instant;
 
-use crate::shard::mailbox::{CommandResult, Envelope};
-use crate::shard::scheduler::PlaceGuard;
+use crate::shard::mailbox::{CommandResult, Envelope, PlaceGuard};
 
 /// A command whose first run has missed data of other shards. If this is dropped without an answer, the outcome is unknown to the client.
 pub struct Handover {
