@@ -25,7 +25,7 @@ pub mod token;
 
 pub use audit::{Audit, AuditLevel, Listening, Queued};
 pub use policy::{ADMINISTRATOR, Decision, Policy};
-pub use rule::{Action, Resource, Rule, SCRIPT_PROCEDURE};
+pub use rule::{Action, FUNCTIONS_PREFIX, Resource, Rule, SCRIPT_PROCEDURE};
 
 use cirrus_proto::{Failure, Reason};
 

@@ -9,7 +9,7 @@ use cirrus_proto::v1::{Quota, Role};
 use cirrus_proto::{Failure, Reason, feature_level, time};
 use hashbrown::HashMap;
 
-use crate::rule::Variables;
+use crate::rule::{FUNCTIONS_PREFIX, Variables};
 use crate::{Action, Resource, Rule, unauthenticated};
 
 /// The name of the role that allows everything, and of the account that a secure cluster begins with.
@@ -181,6 +181,13 @@ impl Policy {
 
     /// Decides for a caller that [`Policy::check_caller`] has accepted.
     pub fn decide<'p>(&'p self, caller: &'p Caller, action: Action, resource: &Resource<'_>) -> Decision<'p> {
+        if let Some(script) = stored_code(action, resource) {
+            let decision = self.decide(caller, Action::Call, &script);
+            if !decision.allowed {
+                return decision;
+            }
+        }
+
         // What SQL or a script writes is decided separately.
         let only_reads = action == Action::Read
             || action.is_implied()
@@ -229,6 +236,9 @@ impl Policy {
         resource: &Resource<'_>,
     ) -> Decision<'_> {
         static DEFAULT: std::sync::LazyLock<[String; 1]> = std::sync::LazyLock::new(|| [PROCEDURE.to_owned()]);
+        if stored_code(action, resource).is_some() {
+            return Decision::because(false, "a procedure may not change Redis's functions");
+        }
         if !is_reached && !resource.user().is_some_and(|user| users.contains(&user)) {
             let reason = "a call reaches only the users of its keys, unless the function declares \"@reach cluster\"";
             return Decision::because(false, reason);
@@ -281,6 +291,14 @@ impl Policy {
             }
         }
         decision
+    }
+}
+
+/// Whoever writes the key with Redis's functions chooses the code that others run, and so needs the right to send scripts.
+fn stored_code<'a>(action: Action, resource: &Resource<'a>) -> Option<Resource<'a>> {
+    match (action, resource) {
+        (Action::Write, Resource::Key(key)) if key.starts_with(FUNCTIONS_PREFIX) => Some(Resource::Script(key)),
+        _ => None,
     }
 }
 

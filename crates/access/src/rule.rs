@@ -13,6 +13,8 @@ const RULE_BYTES_MAX: usize = 1024;
 const SHOWN_BYTES_MAX: usize = 200;
 /// The name by which rules allow or deny Redis's scripts and functions.
 pub const SCRIPT_PROCEDURE: &str = "redis.eval";
+/// What the keys begin with under which Redis's functions are stored.
+pub const FUNCTIONS_PREFIX: &[u8] = b"redis/functions";
 
 /// What a caller wants to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -134,3 +134,13 @@ fn only_rules_that_older_nodes_cannot_read_wait_for_the_upgrade() {
     assert_eq!(policy(&["deny all prefix=a", SCRIPTS]).feature_level(), feature_level::FIRST);
     assert_eq!(policy(&["deny ddl"]).feature_level(), feature_level::TRANSACTIONS);
 }
+
+#[test]
+fn nobody_changes_stored_functions_without_the_right_to_send_scripts() {
+    let eve = Caller::account("eve");
+    let functions = Resource::Key(b"redis/functions{eve}");
+    assert!(!policy(&["allow write"]).decide(&eve, Action::Write, &functions).allowed);
+    assert!(!policy(&[SCRIPTS]).decide(&eve, Action::Write, &functions).allowed);
+    assert!(policy(&["allow write", SCRIPTS]).decide(&eve, Action::Write, &functions).allowed);
+    assert!(!policy(&[]).decide_for_library(("app", true), &[b"eve"], Action::Write, &functions).allowed);
+}

@@ -12,6 +12,9 @@ use prost::Message as _;
 
 use crate::rights::Rights;
 
+const _: () =
+    assert!(matches!(names::FUNCTIONS, cirrus_access::FUNCTIONS_PREFIX), "rights guard the key with the functions");
+
 pub(crate) type Runner = cirrus_redis::Runner<cirrus_redis_lua::Interpreter>;
 
 pub(crate) fn run(
@@ -55,10 +58,6 @@ impl KeyScope for CallerScope<'_> {
     fn check_write(&self, key: &[u8]) -> Result<(), Failure> {
         if self.writable.borrow().as_deref() != Some(key) {
             self.require(Action::Write, &Resource::Key(key))?;
-            // Whoever writes this hash chooses the code that others run with FCALL.
-            if key.starts_with(names::FUNCTIONS) {
-                self.require(Action::Call, &Resource::Script(key))?;
-            }
             self.writable.replace(Some(key.to_vec()));
         }
         Ok(())
