@@ -27,7 +27,7 @@ pub(crate) fn run(
     let policy = rights.policy();
     let scope: &dyn Scope = match command.principal() {
         Principal::Client(caller) if policy.is_enforced() => {
-            &CallerScope { rights, policy: &policy, caller, request_key: &request.key, writable: RefCell::default() }
+            &CallerScope { rights, policy: &policy, caller, writable: RefCell::default() }
         }
         _ => &AnyKey,
     };
@@ -39,7 +39,6 @@ struct CallerScope<'a> {
     rights: &'a Rights,
     policy: &'a Policy,
     caller: &'a Caller,
-    request_key: &'a [u8],
     /// The last key that was allowed to change. One command asks for it several times.
     writable: RefCell<Option<Vec<u8>>>,
 }
@@ -74,8 +73,8 @@ impl KeyScope for CallerScope<'_> {
 }
 
 impl Scope for CallerScope<'_> {
-    fn check_scripts(&self) -> Result<(), Failure> {
-        self.require(Action::Call, &Resource::Script(self.request_key))
+    fn check_scripts(&self, key: &[u8]) -> Result<(), Failure> {
+        self.require(Action::Call, &Resource::Script(key))
     }
 
     /// Tokens that differ only in their ids and lifetimes have the same rights. Renewing one therefore takes no further heap.

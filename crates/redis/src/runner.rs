@@ -51,11 +51,11 @@ pub trait Scripts {
 
 /// What a request's caller may do.
 pub trait Scope: KeyScope {
-    /// Fails if the caller may not run code of its own.
+    /// Fails if the caller may not run code of its own with this key.
     ///
     /// # Errors
     /// PERMISSION_DENIED.
-    fn check_scripts(&self) -> std::result::Result<(), Failure> {
+    fn check_scripts(&self, _key: &[u8]) -> std::result::Result<(), Failure> {
         Ok(())
     }
 
@@ -231,7 +231,13 @@ impl Unit<'_> {
                 Err(Failure::internal("only the executor runs scripts").into())
             }
             (_, Some(scripts)) => {
-                self.scope.check_scripts()?;
+                // The request's own key may be that of another command, which was only sent together with this one.
+                let key = match spec.keys_of(words).next() {
+                    Some(first) => cx.stored_key(first),
+                    None if cx.prefix.is_empty() => self.request.key.clone(),
+                    None => cx.prefix.clone(),
+                };
+                self.scope.check_scripts(&key)?;
                 let script_time = Duration::from_millis(cx.tx.limits().call_cpu_ms * SCRIPT_CPU_FACTOR);
                 self.clock.raise_limit(unit_time(cx.tx.limits()) + script_time);
                 let prefix = cx.prefix.clone();

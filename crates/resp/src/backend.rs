@@ -44,6 +44,8 @@ pub trait Backend: Send + Sync {
     fn erasures(&self) -> u32;
     /// Returns why the caller's credentials no longer count, if that is so.
     fn revocation(&self) -> Option<Failure>;
+    /// Whether this node's copy of the rights lets the caller run a script with this stored key. The shard's leader decides again.
+    fn may_run_script(&self, key: &[u8]) -> bool;
     /// Counts a command that this node answers by itself, once the caller's credentials, share and quota allow it.
     async fn admit(&self) -> Result<(), Failure>;
     /// Returns how long the caller's work must pause, to pay for the time that it has taken.

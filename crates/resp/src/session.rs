@@ -63,8 +63,8 @@ impl Session {
         let (mut scripts, mut shape) = (Vec::new(), Shape::default());
         for (index, command) in commands.iter().enumerate() {
             match command.spec.name {
-                "eval" | "eval_ro" => self.tenant.scripts.lock().add(self.backend(), &command.words[1])?,
-                "script|load" => self.tenant.scripts.lock().add(self.backend(), &command.words[2])?,
+                "eval" | "eval_ro" => self.cache_script(command, &command.words[1])?,
+                "script|load" => self.cache_script(command, &command.words[2])?,
                 "evalsha" | "evalsha_ro" => scripts.extend(self.tenant.scripts.lock().get(&command.words[1])),
                 "publish" | "spublish" => {
                     let count = Box::pin(self.tenant.channels.count_receivers(self.backend(), command)).await;
@@ -87,6 +87,19 @@ impl Session {
         let kind = commands.iter().map(|command| command.spec.kind).fold(Kind::Read, Kind::max);
         let unit = RedisUnit { commands: encoded, resp3: self.resp3, watched: Vec::new() };
         Ok((Pending { target: (self.prefix.clone(), shard_id), key, kind, unit, scripts }, shape))
+    }
+
+    /// Keeps a script's source for EVALSHA, unless the shard's leader is going to refuse it.
+    fn cache_script(&self, command: &Command, source: &Bytes) -> Result<(), Error> {
+        let key = match command.keys().next() {
+            Some(first) => names::stored(&self.prefix, first),
+            None if self.is_cluster() => names::FIRST_DATABASE,
+            None => self.prefix.clone(),
+        };
+        if self.backend().may_run_script(&key) {
+            self.tenant.scripts.lock().add(self.backend(), source)?;
+        }
+        Ok(())
     }
 
     async fn route(&self, commands: &[Command], first: Option<Bytes>, redirects: bool) -> Result<(Bytes, u32), Error> {

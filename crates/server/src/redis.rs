@@ -100,6 +100,10 @@ impl Backend for LoggedIn {
         self.session.revocation()
     }
 
+    fn may_run_script(&self, key: &[u8]) -> bool {
+        self.session.may_run_script(key)
+    }
+
     async fn admit(&self) -> Result<(), Failure> {
         self.session.admit().await
     }

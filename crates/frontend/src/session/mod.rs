@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_access::{Action, Resource};
 use cirrus_evaluator::{Claim, Shares};
 use cirrus_proto::v1::{KeyValuePair, RequestId, ScanRequest};
 use cirrus_proto::{Advice, Failure, Reason};
@@ -72,6 +73,12 @@ impl Session {
     pub fn revocation(&self) -> Option<Failure> {
         // A node that is not sure of the rights lets each request wait until it is.
         self.check_caller().err().filter(|failure| failure.reason == Reason::Unauthenticated)
+    }
+
+    /// Whether the client may run one of Redis's scripts with this key. A refusal is not audited.
+    pub fn may_run_script(&self, key: &[u8]) -> bool {
+        let policy = self.shared.frontend.authorizer.rights().policy();
+        policy.decide(self.client().caller(), Action::Call, &Resource::Script(key)).allowed
     }
 
     /// Counts a command that the protocol answers by itself, after waiting for the client's debt and its user's quota.

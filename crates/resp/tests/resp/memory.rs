@@ -108,6 +108,10 @@ impl Backend for Node {
         self.standing.lock().is_revoked.then(|| Failure::new(Reason::Unauthenticated, "the token was revoked"))
     }
 
+    fn may_run_script(&self, _: &[u8]) -> bool {
+        true
+    }
+
     async fn admit(&self) -> Result<(), Failure> {
         let is_over_quota = self.standing.lock().is_over_quota;
         if is_over_quota { std::future::pending().await } else { Ok(()) }
