@@ -113,7 +113,12 @@ async fn log_in(socket: &mut Socket, login: &dyn Login) -> Result<(Arc<dyn Backe
 
 /// Whether a command replaces or ends the login, which a client may do even after its credentials have expired.
 fn changes_login(command: &Command) -> bool {
-    matches!(command.spec.name, "auth" | "hello" | "reset" | "quit")
+    match command.spec.name {
+        "auth" | "reset" | "quit" => true,
+        // HELLO version [AUTH name password] [SETNAME name], with the options in any order.
+        "hello" => command.words.iter().skip(2).step_by(2).any(|option| option.eq_ignore_ascii_case(b"auth")),
+        _ => false,
+    }
 }
 
 impl Connection<'_> {
