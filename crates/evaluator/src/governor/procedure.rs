@@ -10,7 +10,8 @@
 //! | everybody's calls | of several callers |
 //!
 //! A caller is an account or the subject of a JWT, with all tokens that it derives. Timers, messages and schedules have no caller, and one
-//! client may have set them for many users. Their kills therefore count only for the first breaker.
+//! client may have set them for many users. Their kills therefore count only for the first breaker. So do those of tokens for one user, since
+//! a stranger may sign up as several.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher as _;
@@ -154,10 +155,12 @@ impl Breakers {
         let ids = SuspectIds::of(called);
         let user = self.users.end(ids.user, passes.user, ended, self.settings, now);
 
-        let for_caller = match called.principal {
-            Principal::Cluster if ended == Ended::Killed => Ended::Unknown,
-            _ => user.for_next_breaker,
+        let is_only_for_user = match called.principal {
+            Principal::Client(caller) => !caller.only_user.is_empty(),
+            Principal::Cluster => true,
         };
+        let for_caller =
+            if is_only_for_user && ended == Ended::Killed { Ended::Unknown } else { user.for_next_breaker };
         let caller = self.callers.end(ids.caller, passes.caller, for_caller, self.settings, now);
         let everybody = self.everybody.end(passes.everybody, caller.for_next_breaker, now);
 

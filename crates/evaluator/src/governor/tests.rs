@@ -91,9 +91,12 @@ fn it_takes_several_callers_to_suspend_a_procedure_for_another() {
     let ann = Caller::account("ann");
     let eve = Caller::account("eve");
 
+    for user in ["x", "y", "z"] {
+        let visitor = Caller { only_user: user.into(), ..eve.clone() };
+        run(&governor, called_by(&visitor, user), killed, now).unwrap();
+    }
     for user in ["a", "b"] {
-        let derived = Caller { only_user: user.into(), ..eve.clone() };
-        run(&governor, called_by(&derived, user), killed, now).unwrap();
+        run(&governor, called_by(&eve, user), killed, now).unwrap();
     }
     assert!(run(&governor, called_by(&eve, "c"), None, now).is_err());
 
