@@ -67,6 +67,11 @@ fn is_change<'a>(first: Token<'a>, rest: impl Iterator<Item = Token<'a>>) -> boo
     }
 
     let is_schema_pragma = |token: &Token<'_>| SCHEMA_PRAGMAS.iter().any(|name| token.names(name));
-    let mut from_name = rest.take_while(|token| *token != SEMICOLON).skip_while(|token| !is_schema_pragma(token));
+    let pragma: Vec<Token<'a>> = rest.take_while(|token| *token != SEMICOLON).collect();
+    // It runs ANALYZE, which creates tables.
+    if pragma.iter().any(|token| token.names("optimize")) {
+        return true;
+    }
+    let mut from_name = pragma.into_iter().skip_while(|token| !is_schema_pragma(token));
     from_name.any(|token| matches!(token, Token::Symbol(b'=' | b'(')))
 }
