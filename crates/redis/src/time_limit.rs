@@ -68,8 +68,9 @@ impl RequestClock {
     fn failure(&self) -> Failure {
         let actual_ms = self.used.get().saturating_sub(self.excused.get()).as_millis();
         let limit_ms = self.limit.get().as_millis();
-        let message =
-            format!("the request was stopped after {actual_ms} ms of CPU time, at the limit of {limit_ms} ms");
+        let message = format!(
+            "the request was stopped after {actual_ms} ms of CPU time, at the limit of {limit_ms} ms (see limits.call_cpu_ms)"
+        );
         Failure::new(Reason::ResultTooLarge, message)
             .with("field", "cpu_ms")
             .with("actual", actual_ms)
