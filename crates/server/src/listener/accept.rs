@@ -270,9 +270,9 @@ mod tests {
         served[1].state().received_request();
         served[1].state().answered();
         served[2].state().begins_body();
-        // The node first closes the connection that has sent half a body, then the one that has not sent a complete head, and then the one
-        // whose request has been answered. It never closes a connection that waits for an answer.
-        for displaced in [2, 3, 1] {
+        // Half of the slots have no whole request, so the node first closes the oldest of these, which has sent half a body. Once they are
+        // fewer, an idle connection goes before them. The node never closes a connection that waits for an answer.
+        for displaced in [2, 1, 3] {
             clients.push(TcpStream::connect(address).await.unwrap());
             let (newest, _) = connections.next().await;
             newest.state().received_request();

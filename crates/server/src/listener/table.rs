@@ -1,8 +1,8 @@
 //! Limits the number of open connections, and decides which to close.
 //!
 //! Each connection takes one of a listener's slots. When all are taken, a new connection replaces the oldest one whose client has not yet
-//! sent a complete request. Probes can therefore always connect, no matter how many clients stall. A connection is also closed if its
-//! client
+//! sent a complete request, or an idle one. Probes can therefore always connect, no matter how many clients stall. A connection is also
+//! closed if its client
 //!
 //! - sends nothing for too long, or takes too long to complete a request or the opening bytes of HTTP/2;
 //! - leaves its answers unread for too long.
@@ -196,6 +196,7 @@ impl ConnectionTable {
 
     /// Returns the connection to replace: the oldest one that never sent a complete request, or else the oldest one that waits for its
     /// client's next request, or else the newest one of a greedy tenant.
+    /// The first two change places while fewer than half of the slots lack a complete request.
     fn displaceable(&self, open: &BTreeMap<u64, Open>) -> Option<u64> {
         let oldest = |makes_way: fn(&ConnectionState) -> bool| {
             open.iter().find(|(_, entry)| makes_way(&entry.state)).map(|(number, _)| *number)
