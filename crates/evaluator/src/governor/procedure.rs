@@ -10,8 +10,8 @@
 //! | everybody's calls | of several callers |
 //!
 //! A caller is an account or the subject of a JWT, with all tokens that it derives. Timers, messages and schedules have no caller, and one
-//! client may have set them for many users. Their kills therefore count only for the first breaker. So do those of tokens for one user, since
-//! a stranger may sign up as several.
+//! client may have set them for many users. Their kills therefore count only for the first breaker. So do those of tokens for one user,
+//! since a stranger may sign up as several.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher as _;
