@@ -20,6 +20,8 @@ use crate::shard::transactions::run::Run;
 
 /// How long the client of a refused command should wait.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Until one part in this many of the mailbox is full, commands are not counted by user. That saves a lock and a table in the usual case.
+const UNSHARED_FRACTION: usize = 16;
 
 /// The outcome of a command. It is sent once a quorum has fsynced the effects and this replica has applied them.
 pub type CommandResult = Result<Executed, Failure>;
@@ -175,7 +177,8 @@ impl Mailbox {
 
     /// Queues a command. Fails immediately if the mailbox is full, or the command's user has its share of it.
     pub(crate) fn submit(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
-        let tenant = Tenant::of_user(envelope.user());
+        let is_contended = self.limiter.in_use() >= self.capacity / UNSHARED_FRACTION;
+        let tenant = if is_contended { Tenant::of_user(envelope.user()) } else { Tenant::NONE };
         let permit = self.limiter.try_acquire(tenant).map_err(|refusal| mailbox_full(refusal, "wait for the shard"))?;
         self.send(envelope, permit)
     }
