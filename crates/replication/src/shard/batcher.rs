@@ -79,7 +79,7 @@ pub(crate) type EvaluatorFactory = Arc<dyn Fn() -> Box<dyn Evaluator> + Send + S
 pub(super) struct Batcher {
     pub(super) shard_id: u32,
     pub(super) make: EvaluatorFactory,
-    /// Created when it is first needed, and again after a panic.
+    /// Created when it is first needed in a term, and again after a panic.
     pub(super) evaluator: Option<Box<dyn Evaluator>>,
     pub(super) state: Arc<ShardState>,
     pub(super) clock: Arc<ShardClock>,

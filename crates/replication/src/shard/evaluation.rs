@@ -77,6 +77,15 @@ impl Evaluation {
         Evaluation { shard_id, state, limits, batcher: Some(Box::new(batcher)), own_thread: None }
     }
 
+    /// Drops the evaluator when leadership ends. Its caches hold users' data unencrypted, and only a leader's evaluator learns of erasures.
+    pub(crate) fn drop_evaluator(&mut self) {
+        let Some(batcher) = &mut self.batcher else { return };
+        if let Some(evaluator) = batcher.evaluator.take() {
+            // Closing a thousand databases takes a while.
+            threads::spawn_blocking(move || drop(evaluator));
+        }
+    }
+
     /// Runs a slow command's preparation on another thread. It sees a snapshot of the state, and the effects that are in flight now.
     pub(crate) fn prepare(&self, leading: &Leadership, job: PreparationJob, mailbox: Mailbox) {
         let shard = self.shard_id;

@@ -102,6 +102,7 @@ impl Executor {
                     Message::Lead { term } => leadership = self.begin(term),
                     Message::Follow { term } if leadership.as_ref().is_some_and(|leading| leading.term == term) => {
                         leadership = None;
+                        self.evaluation.drop_evaluator();
                     }
                     Message::Follow { .. } | Message::Due => {}
                     Message::Settled { term, sequence, outcome } => {

@@ -1,5 +1,6 @@
-//! Tests elections that begin because the leader's process seems to have ended.
+//! Tests elections that begin because the leader's process seems to have ended, and what a former leader keeps.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_proto::feature_level;
@@ -134,4 +135,22 @@ async fn late_answers_do_not_extend_the_lease() {
     followers[1].gateway.hold_answers(false);
     until("both have answered", || leader.report().matched.get(&followers[1].id) >= Some(&index)).await;
     leader.lease_barrier(Instant::now() + Duration::from_millis(300)).await.unwrap_err();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_former_leader_drops_its_evaluator_and_can_lead_again() {
+    let cluster = without_timeouts().await;
+    // Each of the node's evaluators holds one reference.
+    let references = || Arc::strong_count(&cluster.0[0].evaluations);
+    let while_leading = references();
+    for node in &cluster.0 {
+        node.shard().group().runtime_config().elect(true);
+    }
+
+    cluster.transfer_to(2).await;
+    until("the evaluator is dropped", || references() < while_leading).await;
+
+    cluster.transfer_to(1).await;
+    cluster.put("key", "again").await;
+    cluster.until_all_have("key", "again").await;
 }
