@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use cirrus_engine::Transaction;
 use cirrus_engine::sessions::{self, Admission};
@@ -229,6 +230,7 @@ impl Evaluators {
     }
 
     /// Runs a query on this node's current replica, and passes the results to `visit` until it returns `Break`. Blocks the calling thread.
+    /// Another thread can stop the query by setting `killed`.
     ///
     /// # Errors
     /// The query's own errors, possibly after some parts were visited.
@@ -236,9 +238,10 @@ impl Evaluators {
         &self,
         shard: &Shard,
         request: &SqlQueryStreamRequest,
+        killed: &AtomicBool,
         visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
-        stream_query((&self.context.catalog, &self.settings.sql, &self.large_changes), shard, request, visit)
+        stream_query((&self.context.catalog, &self.settings.sql, &self.large_changes), shard, request, killed, visit)
     }
 
     /// Whether the procedure is declared read-only, according to this node's catalog.

@@ -1,6 +1,7 @@
 //! A SQLite database for each user.
 
 mod a_procedure_changes_databases_and_keys_together;
+mod a_query_ends_with_its_client;
 mod a_small_insert_replicates_little;
 mod all_databases_are_reached;
 mod changes_have_any_size;

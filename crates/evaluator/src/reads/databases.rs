@@ -6,6 +6,7 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use cirrus_engine::{View, named_database};
 use cirrus_proto::internal::v1::{Query, SqlShardList, SqlShardListResult, query, query_result};
@@ -17,6 +18,7 @@ use cirrus_sql::{Databases, ListFilter, Request, Staging};
 use tokio::time::Instant;
 
 use super::fleet;
+use super::kill_on_drop::KillOnDrop;
 use super::outcome::SqlAttempt;
 use crate::catalog::{CATALOG_WAIT, CatalogHandle};
 use crate::copies::LargeChanges;
@@ -100,6 +102,9 @@ impl SqlReads {
     ) -> Result<SqlAttempt<query_result::Kind>, Failure> {
         let (catalog, clock) = (self.catalog.clone(), shard.clock().clone());
         let (limits, shares) = (self.limits, self.shares.clone());
+        // If this future is dropped, the query stops.
+        let guard = KillOnDrop::default();
+        let killed = guard.flag();
         let make = || Ok(Reader { databases: Databases::new(limits)?, meters: SqlMeters::new(Owner::Queries) });
         let (user, query) = (Claim::of_query(query).user(), query.clone());
         let read = move |reader: &mut Reader, view: &SnapshotView<'_>| {
@@ -108,8 +113,8 @@ impl SqlReads {
             let query = query.kind.as_ref().ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?;
             let (kind, sizes) = kind_and_sizes(query);
             let began = Instant::now();
-            let outcome =
-                shares.measure(claim, || answer(&mut reader.databases, (&catalog, &clock, staging), view, query));
+            let outcome = shares
+                .measure(claim, || answer(&mut reader.databases, (&catalog, &clock, staging), view, query, &killed));
             let outcome = SqlAttempt::of(outcome, &mut reader.databases);
             if !matches!(outcome, Ok(SqlAttempt::NeedsUpgrade)) {
                 reader.meters.record(kind, began.elapsed(), &outcome, 0, sizes);
@@ -172,6 +177,7 @@ fn answer(
     (catalog, clock, staging): (&CatalogHandle, &ShardClock, Staging),
     view: &dyn View,
     query: &query::Kind,
+    killed: &AtomicBool,
 ) -> Result<query_result::Kind, Failure> {
     match query {
         query::Kind::SqlQuery(request) => {
@@ -179,7 +185,7 @@ fn answer(
             let statements = statements(&request.statements, false)?;
             let head = clock.head_now(view)?;
             let schema = catalog.schema(&id.dbname, head.catalog_index, CATALOG_WAIT, databases.limits())?;
-            let request = Request { schema: schema.as_deref(), staging, ..Request::new(&id, &statements) };
+            let request = Request { schema: schema.as_deref(), staging, killed, ..Request::new(&id, &statements) };
             let found = databases.query(view, head.clock_ms, request)?;
             Ok(query_result::Kind::SqlQuery(SqlQueryResponse { results: results(found) }))
         }
@@ -189,7 +195,7 @@ fn answer(
         }
         query::Kind::SqlList(request) => Ok(query_result::Kind::SqlList(list(view, request, databases.limits())?)),
         query::Kind::SqlQueryAll(page) => {
-            fleet::query_page(page, view, &clock.head_now(view)?, catalog, *databases.limits())
+            fleet::query_page(page, view, &clock.head_now(view)?, catalog, *databases.limits(), killed)
                 .map(query_result::Kind::SqlQueryAll)
         }
         query::Kind::Get(_)

@@ -1,6 +1,7 @@
 //! A shard's part of the requests that concern all databases of a dbname.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cirrus_engine::{ShardHead, View, named_database};
@@ -29,6 +30,7 @@ pub(super) fn query_page(
     head: &ShardHead,
     catalog: &CatalogHandle,
     limits: SqlLimits,
+    killed: &AtomicBool,
 ) -> Result<SqlShardQueryResult, Failure> {
     let (Some(request), Some(range)) = (&page.request, &page.range) else {
         return Err(Failure::invalid_field("request", "must be set"));
@@ -52,7 +54,7 @@ pub(super) fn query_page(
         let (result, failure) = match databases.query(
             view,
             head.clock_ms,
-            Request { schema: schema.as_deref(), ..Request::new(id, &statements) },
+            Request { schema: schema.as_deref(), killed, ..Request::new(id, &statements) },
         ) {
             Ok(found) => (results(found).pop(), None),
             Err(failure) => (None, Some(failure.into())),

@@ -10,6 +10,7 @@
 mod calls;
 mod databases;
 mod fleet;
+mod kill_on_drop;
 mod outcome;
 mod query;
 pub(crate) mod redis;
@@ -19,6 +20,7 @@ mod timed;
 pub(crate) use self::calls::ReadCalls;
 pub(crate) use self::databases::SqlReads;
 pub use self::databases::{check_user, export_database};
+pub use self::kill_on_drop::KillOnDrop;
 pub use self::outcome::ReadOutcome;
 pub(crate) use self::query::Reader;
 pub use self::query::await_consistency;

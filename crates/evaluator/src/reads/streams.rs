@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use cirrus_engine::named_database;
 use cirrus_proto::Failure;
@@ -22,6 +23,7 @@ use crate::databases::metrics::{Owner, RequestKind, Sizes, SqlMeters};
 const ROWS_BYTES: usize = 256 * 1024;
 
 /// Runs a query on this node's current replica, and passes the results to `visit` until it returns `Break`. Blocks the calling thread.
+/// Another thread can stop the query by setting `killed`.
 ///
 /// # Errors
 /// The query's own errors, possibly after some parts were visited.
@@ -29,18 +31,19 @@ pub(crate) fn stream_query(
     (catalog, limits, large): (&CatalogHandle, &SqlLimits, &Arc<LargeChanges>),
     shard: &Shard,
     request: &SqlQueryStreamRequest,
+    killed: &AtomicBool,
     visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
 ) -> Result<(), Failure> {
     let id = database_id(named_database(request.database.as_ref())?);
     let staging = staging_for_reads(catalog, shard, request.consistency());
-    if let SqlAttempt::Done(()) = stream_once(catalog, limits, shard, request, staging, visit)? {
+    if let SqlAttempt::Done(()) = stream_once(catalog, limits, shard, request, staging, killed, visit)? {
         return Ok(());
     }
     // A simulation has only one thread, which must not block.
     if !cirrus_machine::threads::are_simulated() {
         tokio::runtime::Handle::current().block_on(large.upgrade_for_reader(shard.id(), &id))?;
     }
-    stream_once(catalog, limits, shard, request, Staging::Nothing, visit).map(drop)
+    stream_once(catalog, limits, shard, request, Staging::Nothing, killed, visit).map(drop)
 }
 
 fn stream_once(
@@ -49,6 +52,7 @@ fn stream_once(
     shard: &Shard,
     request: &SqlQueryStreamRequest,
     staging: Staging,
+    killed: &AtomicBool,
     visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
 ) -> Result<SqlAttempt<()>, Failure> {
     let id = database_id(named_database(request.database.as_ref())?);
@@ -59,7 +63,7 @@ fn stream_once(
     let head = shard.clock().head_now(&view)?;
     let schema = catalog.schema(&id.dbname, head.catalog_index, CATALOG_WAIT, limits)?;
     let sizes = Sizes::of(request.database.as_ref(), &request.statements);
-    let request = Request { schema: schema.as_deref(), staging, ..Request::new(&id, &statements) };
+    let request = Request { schema: schema.as_deref(), staging, killed, ..Request::new(&id, &statements) };
     let mut messages = Messages { visit, next: SqlQueryStreamResponse::default(), bytes: 0 };
     // Do not use the pool, since a stream lasts as long as its client wants, and would keep short queries waiting.
     let mut databases = Databases::new(*limits)?;

@@ -3,13 +3,14 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use cirrus_access::needs::{self, Check};
 use cirrus_access::{Action, Resource};
 use cirrus_cluster::{Databases, Route};
-use cirrus_evaluator::{Evaluators, export_database};
+use cirrus_evaluator::{Evaluators, KillOnDrop, export_database};
 use cirrus_limiter::Permit;
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::Caller;
@@ -19,7 +20,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Recipient, Shard};
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
@@ -45,6 +46,8 @@ pub(crate) struct StreamSender<T> {
     idle: Duration,
     runtime: Handle,
     ended: Result<(), Failure>,
+    /// Set once the client has left.
+    killed: Arc<AtomicBool>,
     _permit: Permit,
 }
 
@@ -52,8 +55,15 @@ impl<T: Send + 'static> StreamSender<T> {
     fn new(what: &'static str, deadline: Instant, idle: Duration, permit: Permit) -> (Self, Messages<T>) {
         let (messages, stream) = mpsc::channel(MESSAGES_AHEAD);
         let runtime = Handle::current();
-        let sender = StreamSender { what, messages, deadline, idle, runtime, ended: Ok(()), _permit: permit };
-        (sender, messages_of(stream))
+        let guard = KillOnDrop::default();
+        let killed = guard.flag();
+        let sender = StreamSender { what, messages, deadline, idle, runtime, ended: Ok(()), killed, _permit: permit };
+
+        // The stream owns the guard, since a statement that yields no rows never notices that the channel has closed.
+        let stream = messages_of(stream).inspect(move |_| {
+            let _owned = &guard;
+        });
+        (sender, stream.boxed())
     }
 
     fn late(&self) -> Failure {
@@ -97,10 +107,15 @@ impl<T: Send + 'static> StreamSender<T> {
         }
     }
 
-    /// Passes on the messages of the shard's leader.
+    /// Passes on the messages of the shard's leader, until the client leaves.
     async fn relay(self, mut from: PeerMessages<T>) {
         loop {
-            let message = match timeout_at(self.deadline, from.try_next()).await {
+            let next = tokio::select! {
+                biased;
+                () = self.messages.closed() => return,
+                next = timeout_at(self.deadline, from.try_next()) => next,
+            };
+            let message = match next {
                 Ok(Ok(Some(message))) => Ok(message),
                 Ok(Ok(None)) => return,
                 Ok(Err(stream)) => Err(broken(self.what, stream)),
@@ -320,7 +335,8 @@ impl Streamed for SqlQueryStreamRequest {
         shard: &Shard,
         sender: &mut StreamSender<Self::Message>,
     ) -> Result<(), Failure> {
-        evaluators.stream_query(shard, &self, &mut |message| sender.send(message))
+        let killed = Arc::clone(&sender.killed);
+        evaluators.stream_query(shard, &self, &killed, &mut |message| sender.send(message))
     }
 
     fn forward(

@@ -93,7 +93,13 @@ impl FleetQuery {
                     (slots, after.clone(), self.page(SqlListRange { slots: Some(slots), after }).await)
                 });
             }
-            let Some((slots, after, page)) = pages.next().await else { break };
+            // Dropping the pages stops their queries. Work on the summary cannot be stopped, so it keeps its permit until it ends.
+            let next = tokio::select! {
+                biased;
+                () = self.messages.closed() => return Ok(()),
+                next = pages.next() => next,
+            };
+            let Some((slots, after, page)) = next else { break };
             let Some(SqlShardQueryResult { results, next_after }) = page? else {
                 left.push((slots, after));
                 continue;
@@ -155,8 +161,7 @@ impl FleetQuery {
                 Ok(_) => return Err(mismatched_reply()),
                 Err(failure)
                     if matches!(failure.advice(), Advice::Retry | Advice::RetryElsewhere)
-                        && Instant::now() < deadline
-                        && !self.messages.is_closed() =>
+                        && Instant::now() < deadline =>
                 {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
