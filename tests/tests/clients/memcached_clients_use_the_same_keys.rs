@@ -1,11 +1,13 @@
 //! memcached's protocols reach the keys of gRPC, under the same roles, and a change of leader is invisible to their connections.
 
+use std::time::{Duration, Instant};
+
 use anyhow::{Result, ensure};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::PATIENCE;
 use cirrus_tests::writers::Writers;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
 /// Sends lines, and returns all that the node answers. `|` stands for a line end.
@@ -86,5 +88,37 @@ async fn a_killed_leader_fails_no_command_on_another_node_and_repeats_none() -> 
     writers.wait_for(200).await?;
     let count = writers.end().await?.count();
     assert_eq!(exchange(address, "incr n 0|").await?, format!("{count}|"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_that_reach_no_item_need_quota_and_valid_credentials() -> TestResult {
+    let cluster = TestCluster::secure(1, 1, "").await?;
+    let cirrus = cluster.command_line();
+    cirrus.succeeds(&["quota", "set", "ada", "--requests-per-second", "2"]).await?;
+    let token = cirrus.token(&["--only-user", "ada"]).await?;
+
+    let connector = cluster.config_as(&cluster.anonymous()?)?.connector;
+    let mut stream = BufReader::new(connector.connect(&cluster.memcached_address(1)?.to_string()).await?);
+    let mut ask = async |command: &str| {
+        stream.write_all(format!("{command}\r\n").as_bytes()).await?;
+        stream.flush().await?;
+        let mut reply = String::new();
+        tokio::time::timeout(PATIENCE, stream.read_line(&mut reply)).await??;
+        anyhow::Ok(reply)
+    };
+    let secret = format!("_token {token}");
+    assert_eq!(ask(&format!("set login 0 0 {}\r\n{secret}", secret.len())).await?, "STORED\r\n");
+
+    // Three commands pass at once, and each further one waits for half a second.
+    let began = Instant::now();
+    for _ in 0..6 {
+        assert_eq!(ask("mn").await?, "MN\r\n");
+    }
+    assert!(began.elapsed() >= Duration::from_secs(1), "the commands got around the quota");
+
+    cirrus.succeeds(&["token", "revoke", &token]).await?;
+    let refusal = ask("version").await?;
+    assert!(refusal.starts_with("CLIENT_ERROR"), "{refusal}");
     Ok(())
 }

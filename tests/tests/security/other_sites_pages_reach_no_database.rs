@@ -6,8 +6,11 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use cirrus_proto::Reason;
+use cirrus_proto::v1::PutRequest;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::http::send_http;
+use cirrus_tests::node_client::reason;
 use cirrus_tests::outcome::TestResult;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -45,6 +48,28 @@ async fn unless_it_is_the_nodes_own() -> TestResult {
         let request = format!("GET {path} HTTP/1.1\r\nHost: whatever.example\r\nConnection: close\r\n\r\n");
         assert_eq!(send_http(address, request).await?.0, 200, "{path}");
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn not_even_on_the_grpc_port() -> TestResult {
+    let config = "http_origins = ['https://app.example']\n".to_owned();
+    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, config, ..Default::default() }).await?;
+    let node = cluster.node(1)?;
+    let put = async |header: &'static str, value: &'static str| {
+        let mut request = tonic::Request::new(PutRequest { key: "k".into(), value: "v".into(), ..Default::default() });
+        request.metadata_mut().insert(header, value.parse().unwrap());
+        node.key_value.clone().put(request).await
+    };
+
+    for (header, value) in [("origin", "https://evil.example"), ("sec-fetch-site", "cross-site")] {
+        let refusal = put(header, value).await.unwrap_err();
+        assert_eq!(reason(&refusal), Some(Reason::OriginNotAllowed), "{header}");
+    }
+    assert_eq!(node.value("k").await?, None);
+
+    put("origin", "https://app.example").await?;
+    assert_eq!(node.value("k").await?, Some(b"v".to_vec()));
     Ok(())
 }
 

@@ -6,11 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use anyhow::{Result, ensure};
 use cirrus_client::sql::{Database, Statement};
 use cirrus_client::{Batch, Reason};
+use cirrus_proto::v1::sql_run_request::Action;
+use cirrus_proto::v1::{SqlConnection, SqlRunRequest};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::{PATIENCE, eventually};
 use cirrus_tests::writers::Writers;
-use cirrus_tests::{python, tier};
+use cirrus_tests::{python, sql, tier};
 use serde_json::{Value, json};
 
 const COUNTER: &str = "CREATE TABLE counter AS SELECT 0 AS n";
@@ -118,6 +120,40 @@ async fn an_idle_transaction_ends_and_its_later_statements_do_not_commit_by_them
     }
     assert_eq!(idle.execute("PRAGMA foreign_keys", ()).await?.rows[0].get_at::<i64>(0)?, 1);
     assert_eq!(count(&database).await?, 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn results_that_are_kept_for_a_retry_count_as_memory_of_their_transactions() -> TestResult {
+    // The node has less than 18 MB for all transactions, and eight large results take 24 MB.
+    let config = "[sql]\ndatabase_bytes = 1048576\nmemory_bytes = 16000000\ntransaction_bytes = 1000000\n".to_owned();
+    let small = "SELECT length(randomblob(1000000)) FROM (VALUES (1), (2), (3))";
+    let large = "SELECT randomblob(1000000) FROM (VALUES (1), (2), (3))";
+    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, config, ..Default::default() }).await?;
+    cluster.client(true).await?.database("ada", "d").execute(COUNTER, ()).await?;
+    let node = cluster.node(1)?;
+    let run = async |connection: Option<SqlConnection>, text: &str| {
+        let database = Some(sql::database("ada", "d"));
+        let action = Some(Action::Statement(sql::statement(text, [])));
+        let request = SqlRunRequest { database, connection, action, ..Default::default() };
+        anyhow::Ok(node.sql.clone().run(request).await?.into_inner())
+    };
+
+    let mut connections = Vec::new();
+    for _ in 0..8 {
+        let begun = run(None, "BEGIN TRANSACTION READONLY").await?;
+        let response = run(begun.connection, small).await?;
+        assert_eq!(begun.failure.or(response.failure), None);
+        connections.push(response.connection);
+    }
+
+    let mut refusals = Vec::new();
+    for connection in connections {
+        let response = run(connection, large).await?;
+        refusals.extend(response.failure);
+    }
+    assert!((1..8).contains(&refusals.len()), "{refusals:?}");
+    assert!(refusals.iter().all(|failure| failure.message.contains("bytes in SQL transactions")), "{refusals:?}");
     Ok(())
 }
 
