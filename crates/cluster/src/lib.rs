@@ -25,6 +25,7 @@
 //! Next stop on a request's path: `cirrus-replication`, whose executor calls `cirrus-evaluator`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+mod backstop;
 mod calls;
 mod catalog_watcher;
 mod databases;
@@ -49,6 +50,7 @@ mod verification;
 mod view;
 mod wording;
 
+pub use backstop::{Backstop, QuarantineFile};
 pub use calls::Calls;
 pub use catalog_watcher::CatalogWatcher;
 pub use cirrus_replication::Timing;

@@ -49,6 +49,11 @@ impl PeerClient {
         })
     }
 
+    /// Returns a client that shares no connection with this one, for use on another runtime.
+    pub(crate) fn with_own_connections(&self) -> Arc<Self> {
+        PeerClient::new(self.connector.clone(), &self.replication)
+    }
+
     fn client(&self, to: &Recipient) -> NodeClient<NodeChannel> {
         NodeClient::new(self.channels.to(to))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)

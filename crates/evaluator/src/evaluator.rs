@@ -5,6 +5,7 @@ mod guarded;
 mod participant;
 mod restores;
 mod scheduled;
+mod suspects;
 mod timers;
 mod yielding;
 
@@ -20,8 +21,10 @@ use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::CallResponse;
 use cirrus_proto::{Failure, Principal, Reason};
+use cirrus_quarantine::{Leak, Quarantine, Suspect};
 use cirrus_redis::Pace;
 use cirrus_replication::{Attempt, Evaluated, Evaluator, Outcome, Stopped, ThreadKind};
+use prost::Message as _;
 
 use self::participant::Participant;
 use self::yielding::Yielding;
@@ -47,14 +50,22 @@ pub(crate) struct ShardEvaluator {
     rights: Arc<Rights>,
     shares: Arc<Shares>,
     stored: Arc<StoredBytes>,
+    quarantine: Arc<Quarantine>,
     yielding: Yielding,
+}
+
+impl Leak for ShardEvaluator {
+    fn leak(&mut self) {
+        self.calls.leak();
+        self.sql.leak();
+    }
 }
 
 impl ShardEvaluator {
     pub(crate) fn new(shard_id: u32, context: &CallContext, sql: SqlLimits, gate: Gate) -> Self {
         let catalog = context.catalog.clone();
         let sql = SqlCommands::new(Owner::Shard(shard_id), sql, Schemas::Catalog(catalog.clone())).with_gate(gate);
-        let CallContext { rights, shares, stored, .. } = context.clone();
+        let CallContext { rights, shares, stored, quarantine, .. } = context.clone();
         ShardEvaluator {
             shard_id,
             calls: CallRunner::new(shard_id, context),
@@ -63,6 +74,7 @@ impl ShardEvaluator {
             rights,
             shares,
             stored,
+            quarantine,
             redis: None,
             yielding: Yielding::default(),
         }
@@ -73,12 +85,33 @@ impl ShardEvaluator {
         self.calls.control()
     }
 
+    /// Runs users' code through the quarantine. If this fails, the transaction must not be used any more.
+    #[inline]
+    fn supervised<R>(&mut self, suspect: &Suspect<'_>, work: impl FnOnce(&mut Self) -> R) -> Result<R, Failure> {
+        Arc::clone(&self.quarantine).run_with(suspect, self, work)
+    }
+
+    #[inline]
+    fn run_supervised(&mut self, command: &Command, transaction: &mut Transaction<'_>, thread: ThreadKind) -> Outcome {
+        match suspects::of_command(command) {
+            Some(suspect) => self.supervised(&suspect, |evaluator| evaluator.run(command, transaction, thread))?,
+            None => self.run(command, transaction, thread),
+        }
+    }
+
     #[deny(clippy::wildcard_enum_match_arm)]
     fn run(&mut self, command: &Command, transaction: &mut Transaction<'_>, thread: ThreadKind) -> Outcome {
         let Some(kind) = command.kind.as_ref() else {
             return Err(Failure::invalid_field("kind", "no command is set").into());
         };
         Ok(evaluated(match kind {
+            Kind::Call(request) if request.dry_run => reply::Kind::Call(self.calls.dry_run(
+                command.principal(),
+                request,
+                transaction,
+                thread,
+                &mut self.sql,
+            )?),
             Kind::Call(request) => {
                 let (response, version) =
                     self.calls.call(command.principal(), request, transaction, thread, &mut self.sql)?;
@@ -115,7 +148,14 @@ impl ShardEvaluator {
             Kind::Redis(request) => {
                 let runner = self.redis.get_or_insert_default();
                 let pace = if thread == ThreadKind::Shared { Pace::Brief } else { Pace::Patient };
-                reply::Kind::Redis(crate::redis::run(runner, &self.rights, (command, request), transaction, pace)?)
+                reply::Kind::Redis(crate::redis::run(
+                    runner,
+                    &self.rights,
+                    &self.quarantine,
+                    (command, request),
+                    transaction,
+                    pace,
+                )?)
             }
             Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
             Kind::RemoveErased(request) => {
@@ -161,7 +201,8 @@ impl ShardEvaluator {
             Kind::ScheduleProcedure(request) => schedules::create(request, transaction)?,
             Kind::DeleteSchedule(request) => schedules::delete(request, transaction)?,
             Kind::SqlPutSchema(request) => {
-                schemas::put(request, transaction, self.sql.limits(), self.catalog.feature_level())?
+                let put = || schemas::put(request, transaction, self.sql.limits(), self.catalog.feature_level());
+                self.quarantine.run(&Suspect::definition(&request.encode_to_vec()), put)??
             }
             Kind::SqlChangeRollout(request) => rollouts::change(request, transaction)?,
             Kind::SqlAdvanceRollout(page) => rollouts::advance(page, transaction)?,
@@ -197,7 +238,7 @@ impl ShardEvaluator {
             return Ok(Evaluated { reply: *reply, procedure: None });
         }
         let before = transaction.savepoint();
-        let evaluated = match self.run(command, transaction, thread) {
+        let evaluated = match self.run_supervised(command, transaction, thread) {
             Ok(evaluated) => evaluated,
             // If the request has an id, a procedure's answer is stored under it, even if the answer is an error.
             Err(Stopped::Failed(failure))
@@ -255,13 +296,7 @@ impl ShardEvaluator {
 
     fn run_unguarded(&mut self, command: &Command, transaction: &mut Transaction<'_>, thread: ThreadKind) -> Outcome {
         match &command.kind {
-            Some(Kind::Call(request)) if request.dry_run => Ok(evaluated(reply::Kind::Call(self.calls.dry_run(
-                command.principal(),
-                request,
-                transaction,
-                thread,
-                &mut self.sql,
-            )?))),
+            Some(Kind::Call(request)) if request.dry_run => self.run_supervised(command, transaction, thread),
             _ => self.admit_and_run(command, transaction, thread),
         }
     }

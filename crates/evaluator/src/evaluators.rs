@@ -18,6 +18,7 @@ use cirrus_proto::v1::{
     SqlQueryStreamResponse, SuspendedProcedure,
 };
 use cirrus_proto::{Failure, ShardMap};
+use cirrus_quarantine::Quarantine;
 use cirrus_replication::{Evaluator, Replication, Shard};
 use futures::future::BoxFuture;
 use futures::stream::{self, Stream, StreamExt as _};
@@ -68,7 +69,11 @@ impl Evaluators {
     ///
     /// # Errors
     /// INVALID_FIELD for impossible limits, INTERNAL if SQLite cannot be used.
-    pub fn new(settings: EvaluatorSettings, rights: RightsSettings) -> Result<Evaluators, Failure> {
+    pub fn new(
+        settings: EvaluatorSettings,
+        rights: RightsSettings,
+        quarantine: Arc<Quarantine>,
+    ) -> Result<Evaluators, Failure> {
         // Report impossible limits or an unusable SQLite before any shard starts.
         cirrus_sql::Databases::new(settings.sql)?;
         call_metrics::describe();
@@ -87,7 +92,7 @@ impl Evaluators {
         let (limits, stored) = (settings.limits, Arc::default());
         let context = CallContext {
             limits,
-            catalog: catalog.clone(),
+            catalog,
             procedures,
             versions: Arc::default(),
             governor,
@@ -95,19 +100,21 @@ impl Evaluators {
             rights,
             shares,
             stored,
+            quarantine,
         };
         let controls = Arc::new(CallControls::default());
         let large_changes = LargeChanges::new(CopyContext::new(
             settings.sql,
-            &catalog,
+            &context.catalog,
             &context.rights,
             &context.shares,
             &context.stored,
+            &context.quarantine,
         ));
         let reader = Reader {
             limits: settings.limits,
             calls: ReadCalls::new(context.clone(), controls.clone(), settings.sql),
-            databases: SqlReads::new(settings.sql, catalog, context.shares.clone(), large_changes.clone()),
+            databases: SqlReads::new(settings.sql, &context, large_changes.clone()),
             rights: context.rights.clone(),
             shares: context.shares.clone(),
             disk: ReadPool::new("read"),
@@ -167,6 +174,11 @@ impl Evaluators {
     /// Returns the callers' and users' shares of this node.
     pub fn shares(&self) -> &Arc<Shares> {
         &self.context.shares
+    }
+
+    /// Returns the quarantine, through which all users' code must run.
+    pub fn quarantine(&self) -> &Arc<Quarantine> {
+        &self.context.quarantine
     }
 
     /// Returns what serves clients' connections to databases.

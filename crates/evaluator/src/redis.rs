@@ -1,16 +1,18 @@
 //! Runs Redis's commands with their caller's rights.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use cirrus_access::{Action, Policy, Resource};
 use cirrus_engine::{AnyKey, KeyScope, Transaction};
 use cirrus_proto::internal::v1::{Caller, Command};
 use cirrus_proto::v1::{RedisExecuteRequest, RedisExecuteResponse};
 use cirrus_proto::{Failure, Principal};
-use cirrus_redis::{Pace, Scope, ScriptOwner, names};
+use cirrus_quarantine::{Code, Quarantine};
+use cirrus_redis::{Pace, Scope, ScriptOwner, ScriptSupervisor, names};
 use prost::Message as _;
 
 use crate::rights::Rights;
+use crate::shares::Claim;
 
 const _: () =
     assert!(matches!(names::FUNCTIONS, cirrus_access::FUNCTIONS_PREFIX), "rights guard the key with the functions");
@@ -20,6 +22,7 @@ pub(crate) type Runner = cirrus_redis::Runner<cirrus_redis_lua::Interpreter>;
 pub(crate) fn run(
     runner: &mut Runner,
     rights: &Rights,
+    quarantine: &Quarantine,
     (command, request): (&Command, &RedisExecuteRequest),
     transaction: &mut Transaction<'_>,
     pace: Pace,
@@ -31,7 +34,34 @@ pub(crate) fn run(
         }
         _ => &AnyKey,
     };
-    runner.run(request, transaction, scope, pace)
+
+    let supervisor = Supervisor { quarantine, command, abort: Cell::new(None) };
+    let response = runner.run_supervised(request, transaction, scope, pace, &supervisor);
+    // A refused script fails only its own unit. An aborted one may have left the whole transaction half changed.
+    match supervisor.abort.into_inner() {
+        Some(failure) => Err(failure),
+        None => response,
+    }
+}
+
+/// Runs a request's scripts through the quarantine. A running script owns its virtual machine, so an abort leaks it.
+struct Supervisor<'a> {
+    quarantine: &'a Quarantine,
+    command: &'a Command,
+    abort: Cell<Option<Failure>>,
+}
+
+impl ScriptSupervisor for Supervisor<'_> {
+    fn supervise(&self, script: &[u8], work: &mut dyn FnMut()) -> Result<(), Failure> {
+        let suspect = Claim::of_command(self.command).suspect(Code::Script(script));
+        self.quarantine.check(&suspect)?;
+
+        let outcome = self.quarantine.supervise(&suspect, work);
+        if let Err(failure) = &outcome {
+            self.abort.set(Some(failure.clone()));
+        }
+        outcome
+    }
 }
 
 /// A script's keys are only known as it runs, so the leader decides about all keys, and audits them.

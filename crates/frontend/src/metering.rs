@@ -9,6 +9,7 @@ use bytes::Bytes;
 use cirrus_evaluator::{Claim, Evaluators, Running};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
+use cirrus_quarantine::Code;
 use tokio::time::Instant;
 
 use crate::context::RequestContext;
@@ -39,6 +40,12 @@ impl Meter {
     /// Runs work on this thread, and charges its processor time.
     pub(crate) fn measure<T>(&self, work: impl FnOnce() -> T) -> T {
         self.evaluators.shares().measure(self.claim(), work)
+    }
+
+    /// Like [`Self::measure`], for work that runs the caller's SQL on connections of its own. It may also fail with QUARANTINED.
+    pub(crate) fn run_sql<T>(&self, work: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
+        let suspect = self.claim().suspect(Code::Sql(&[]));
+        self.measure(|| self.evaluators.quarantine().run(&suspect, work))?
     }
 
     /// Runs a future, and charges the processor time that polling it takes.

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_cluster::{
-    Calls, CatalogWatcher, ClusterView, Databases, Definitions, ExpirySweep, ForwardedCommands, HealthSource,
-    LayoutEditor, LeftoverSweep, LocalStatus, Membership, PeerClient, Placement, Planner, Reconciler, Reconciliation,
-    Recovery, RecoveryPeers, Registrar, ReplicaCreator, ReplicaReader, ReplicaRemoval, RestoreLock, RolloutRunner,
-    Rollouts, Router, ScheduleRunner, SplitReasons, StatusMetrics, Surveyor, Tasks, TimerRunner, Timers, Trends,
-    Verifier,
+    Backstop, Calls, CatalogWatcher, ClusterView, Databases, Definitions, ExpirySweep, ForwardedCommands, HealthSource,
+    LayoutEditor, LeftoverSweep, LocalStatus, Membership, PeerClient, Placement, Planner, QuarantineFile, Reconciler,
+    Reconciliation, Recovery, RecoveryPeers, Registrar, ReplicaCreator, ReplicaReader, ReplicaRemoval, RestoreLock,
+    RolloutRunner, Rollouts, Router, ScheduleRunner, SplitReasons, StatusMetrics, Surveyor, Tasks, TimerRunner, Timers,
+    Trends, Verifier,
 };
 use cirrus_evaluator::Evaluators;
 use cirrus_history::{Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, TornSearch, UserRestore};
@@ -33,6 +33,7 @@ pub struct ClusterNode {
     rollouts: Arc<Rollouts>,
     calls: Arc<Calls>,
     timers: Arc<Timers>,
+    backstop: Arc<Backstop>,
     status: Arc<LocalStatus>,
     surveyor: Arc<Surveyor>,
     verifier: Arc<Verifier>,
@@ -96,6 +97,10 @@ impl ClusterNode {
         let surveyor = Surveyor::new(&cluster, &replication, &peers, &status, &watcher);
         let verifier = Verifier::new(&cluster, &router, &replication, &peers, &status);
 
+        // The quarantine must be in force before any replica runs.
+        let quarantine_file = QuarantineFile::open(disk.clone(), &config.data_dir, evaluators.quarantine().clone());
+        let backstop = Backstop::start(quarantine_file, &cluster, &peers, &status, &serving);
+
         // Nodes, and where the replicas belong.
         let registrar = Registrar::new(&cluster, &router, &replication, &peers, &surveyor);
         let membership =
@@ -112,7 +117,7 @@ impl ClusterNode {
         let backups = Backups::new(stores.clone(), &cluster, &router, &surveyor, &archivers);
         let changes = ChangeFeed::new(keys.clone(), &cluster, &reader, &archivers);
         let past = Past::new(keys.clone(), &cluster, &reader, &archivers);
-        let user_restore = UserRestore::new(keys.clone(), &cluster, &router, &past);
+        let user_restore = UserRestore::new(keys.clone(), &cluster, &router, &past, evaluators.quarantine().clone());
         let torn_search = TornSearch::new(&reader, &past);
         let lock = RestoreLock::new(&cluster, &surveyor, &editor, &recovery_peers);
         let restored = RestoredSecurity::new(&security, &evaluators);
@@ -149,6 +154,7 @@ impl ClusterNode {
             rollouts,
             calls,
             timers,
+            backstop,
             status,
             surveyor,
             verifier,
@@ -250,6 +256,12 @@ impl ClusterNode {
     #[inline]
     pub fn timers(&self) -> &Arc<Timers> {
         &self.timers
+    }
+
+    /// Returns the part that acts after users' code has crashed or stalled.
+    #[inline]
+    pub fn backstop(&self) -> &Arc<Backstop> {
+        &self.backstop
     }
 
     /// Returns the node's own status and readiness.

@@ -10,6 +10,7 @@ use cirrus_machine::Disk;
 use cirrus_proto::internal::v1::NodeIdentity;
 use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{Failure, Reason, SHARDS_MAX};
+use cirrus_quarantine::{Quarantine, QuarantineSettings};
 use cirrus_replication::{ReadDiskUsage, Replication, ReplicationConfig, WantedReplica};
 use tokio::sync::mpsc;
 
@@ -67,6 +68,9 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
         audit: config.security.audit,
         keys: keys.clone(),
     };
+    let clock = config.machine.clock.clone();
+    let now_ms = Box::new(move || clock.now_ms());
+    let quarantine = Arc::new(Quarantine::new(QuarantineSettings { node_id: config.node_id, encrypts, now_ms }));
     let evaluators = Arc::new(Evaluators::new(
         EvaluatorSettings {
             fair_shares: config.security.fair_shares,
@@ -77,6 +81,7 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
             logs: config.logs,
         },
         rights,
+        quarantine,
     )?);
     let limits = CurrentLimits::from(config.limits);
     let of_shards = evaluators.clone();

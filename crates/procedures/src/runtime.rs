@@ -302,6 +302,14 @@ impl Runtime {
         }
     }
 
+    /// Ends a call that [`cirrus_stack::supervise`] has aborted. Leaks all that the call may have left half changed.
+    pub fn reset_after_abort(&mut self) {
+        std::mem::forget(self.machine.take());
+        std::mem::forget(std::mem::take(&mut self.libraries));
+        std::mem::forget(std::mem::replace(&mut self.state, (self.extension.new_state)()));
+        self.control.end();
+    }
+
     fn discard_machine(&mut self) {
         for library in &mut self.libraries {
             library.main = None;

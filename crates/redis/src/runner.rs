@@ -78,6 +78,24 @@ pub enum Pace {
     Patient,
 }
 
+/// Surrounds each command that compiles or runs a script.
+pub trait ScriptSupervisor {
+    /// Calls `work` once, unless it refuses the script. `script` is its source, its digest, or its function's name.
+    ///
+    /// # Errors
+    /// If `work` has not run to its end.
+    fn supervise(&self, script: &[u8], work: &mut dyn FnMut()) -> std::result::Result<(), Failure>;
+}
+
+struct Unsupervised;
+
+impl ScriptSupervisor for Unsupervised {
+    fn supervise(&self, _: &[u8], work: &mut dyn FnMut()) -> std::result::Result<(), Failure> {
+        work();
+        Ok(())
+    }
+}
+
 /// What one shard's leader keeps between requests. All of it may be lost.
 #[derive(Default)]
 pub struct Runner<S> {
@@ -92,6 +110,7 @@ struct Unit<'r> {
     unit: &'r RedisUnit,
     scope: &'r dyn Scope,
     scripts: Option<&'r mut dyn Scripts>,
+    supervisor: &'r dyn ScriptSupervisor,
     missing: &'r mut MissingKeys,
     clock: &'r RequestClock,
     /// Where the request began.
@@ -131,6 +150,18 @@ impl<S: Scripts> Runner<S> {
         scope: &dyn Scope,
         pace: Pace,
     ) -> std::result::Result<RedisExecuteResponse, Failure> {
+        self.run_supervised(request, tx, scope, pace, &Unsupervised)
+    }
+
+    /// Like [`Self::run`], with the same errors. Scripts run through `supervisor`.
+    pub fn run_supervised(
+        &mut self,
+        request: &RedisExecuteRequest,
+        tx: &mut Transaction<'_>,
+        scope: &dyn Scope,
+        pace: Pace,
+        supervisor: &dyn ScriptSupervisor,
+    ) -> std::result::Result<RedisExecuteResponse, Failure> {
         let prefix = request.key.slice(..if request.within_user { routing_key(&request.key).len() + 2 } else { 0 });
         let work_max =
             if pace != Pace::Patient { WORK_TARGET } else { tx.limits().write_set_bytes * WORK_PER_WRITTEN_BYTE };
@@ -146,7 +177,8 @@ impl<S: Scripts> Runner<S> {
             let mut cx = Context::new(tx, scope, work_max).with_time_limit(clock);
             (cx.prefix, cx.resp3, cx.cursors) = (prefix.clone(), unit.resp3, Some(&mut self.cursors));
             let scripts = (pace == Pace::Patient).then_some(&mut self.scripts as &mut dyn Scripts);
-            let outcome = Unit { request, unit, scope, scripts, missing: &mut self.missing, clock, start }.run(&mut cx);
+            let outcome = Unit { request, unit, scope, scripts, supervisor, missing: &mut self.missing, clock, start }
+                .run(&mut cx);
             work = cx.work.get().saturating_add(work);
             let result = match outcome.inspect_err(|_| tx.rollback_to(before)) {
                 Ok(result) => result,
@@ -176,6 +208,13 @@ impl<S: Scripts> Runner<S> {
 /// Returns the CPU time of a unit without scripts.
 fn unit_time(limits: &Limits) -> Duration {
     Duration::from_millis(limits.call_cpu_ms).max(UNIT_TIME_MIN)
+}
+
+/// Returns the word that identifies a command's script: the first argument of EVAL or FCALL, or the last one of SCRIPT or FUNCTION.
+fn script_of<'w>(spec: &Spec, words: &'w [Bytes]) -> &'w [u8] {
+    let is_subcommand = spec.name.contains('|');
+    let word = if is_subcommand { words.last() } else { words.get(1) };
+    word.map_or(&[], |word| word)
 }
 
 fn aborted(reply: &Reply, unit: &RedisUnit) -> RedisResult {
@@ -241,7 +280,11 @@ impl Unit<'_> {
                 let script_time = Duration::from_millis(cx.tx.limits().call_cpu_ms * SCRIPT_CPU_FACTOR);
                 self.clock.raise_limit(unit_time(cx.tx.limits()) + script_time);
                 let prefix = cx.prefix.clone();
-                let outcome = scripts.run(cx, self.scope.script_owner(), spec, words, &self.request.scripts);
+                let mut outcome = None;
+                self.supervisor.supervise(script_of(spec, words), &mut || {
+                    outcome = Some(scripts.run(cx, self.scope.script_owner(), spec, words, &self.request.scripts));
+                })?;
+                let outcome = outcome.expect("a supervisor runs the script, or fails");
                 (cx.prefix, cx.resp3, cx.wait) = (prefix, self.unit.resp3, None);
                 outcome
             }

@@ -33,6 +33,9 @@ pub enum ServeError {
     /// The node's storage could not be opened or belongs to another node, or SQLite cannot be used.
     #[error(transparent)]
     Start(#[from] Failure),
+    /// The thread or the signal handlers that watch users' code cannot be set up.
+    #[error("watchdog: {0}")]
+    Watchdog(std::io::Error),
     /// The descriptors for reflection are broken.
     #[error("reflection: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),

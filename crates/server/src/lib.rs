@@ -46,4 +46,4 @@ pub use error::ServeError;
 pub use http::console::ConsoleFiles;
 pub use http::fuzz_address;
 pub use serve::{http_routes, run};
-pub use simulated::SimulatedNode;
+pub use simulated::{AfterStop, SimulatedNode};

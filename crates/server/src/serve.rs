@@ -9,6 +9,7 @@ use cirrus_limiter::Limiter;
 use cirrus_machine::Machine;
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_security::SecurityConfig;
+use futures::FutureExt as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -20,8 +21,8 @@ use crate::error::ServeError;
 use crate::http::console::{self, Console, ConsoleFiles};
 use crate::http::{self, Gateway, HttpHosts};
 use crate::lifecycle::running::Running;
-use crate::lifecycle::stop::Stop;
-use crate::lifecycle::{certificate, readiness, supervisor};
+use crate::lifecycle::stop::{AfterStop, Stop};
+use crate::lifecycle::{certificate, readiness, restart, supervisor};
 use crate::listener::{ConnectionTable, Connections, Protocol, Timeouts, serve_each};
 use crate::redis::RedisPort;
 use crate::telemetry::traces::Traces;
@@ -36,6 +37,7 @@ const HTTP_REQUESTS_MAX: usize = HTTP_CONNECTIONS_MAX - 64;
 const STORAGE_FILES_MIN: usize = 2048;
 
 /// Runs a node until `shutdown` completes. After that, hands over the node's leadership, finishes its requests, and stops it.
+/// If users' code crashes or stalls, the node stops in the same way, and the whole process then starts again.
 ///
 /// # Errors
 /// Fails if the node cannot start. Only the probes report other problems.
@@ -47,6 +49,7 @@ pub async fn run(
     validation::validate(&config)?;
     // A shard would only find out with its first statement that SQLite lacks our patches.
     cirrus_sql::initialize()?;
+    cirrus_stack::start_watchdog().map_err(ServeError::Watchdog)?;
     let traces = Traces::start(&config)?;
     let reopening = logging::initialise(&config.log, traces.as_ref())?;
     let recorder = metrics::recorder().map_err(ServeError::Metrics)?;
@@ -105,6 +108,7 @@ pub async fn run(
     let address = config.advertise.clone().unwrap_or_else(|| grpc_address.to_string());
     let told_http_address = advertised_http(&config, &address, http_address);
     let node = ClusterNode::start(node_config(&config, machine, security, address.clone(), told_http_address)).await?;
+    restart::force_after_timeout(node.evaluators().quarantine());
     background.spawn(readiness::follow(Arc::clone(&node), stop.state.clone(), stop.streams.clone()));
     let health = HealthReporter::new();
     background.spawn(readiness::report(stop.state.subscribe(), health.clone()));
@@ -152,12 +156,18 @@ pub async fn run(
     );
     supervisor::started();
 
-    running.serve(accepted, || (), shutdown).await;
+    let after = running.serve(accepted, || (), &mut shutdown).await;
     if let Err(failure) = audit.flush(false).await {
         tracing::error!(%failure, "the last audit events are lost");
     }
     if let Some(traces) = traces {
         traces.stop().await;
+    }
+
+    // The node may have been asked to stop in the meantime.
+    if after == AfterStop::Restart && shutdown.now_or_never().is_none() {
+        tracing::info!("restarting");
+        restart::restart_process();
     }
     tracing::info!("stopped");
     Ok(())

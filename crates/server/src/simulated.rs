@@ -17,6 +17,7 @@ use tonic_health::server::HealthReporter;
 use crate::config::ServerConfig;
 use crate::error::ServeError;
 use crate::lifecycle::running::Running;
+pub use crate::lifecycle::stop::AfterStop;
 use crate::lifecycle::stop::Stop;
 use crate::listener::RequestInfo;
 use crate::serve::node_config;
@@ -55,10 +56,14 @@ impl SimulatedNode {
     }
 
     /// Serves connections from clients and other nodes until `shutdown` completes. Then stops in the same steps as a real node.
-    pub async fn serve(self, accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>, shutdown: impl Future<Output = ()>) {
+    pub async fn serve(
+        self,
+        accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>,
+        shutdown: impl Future<Output = ()>,
+    ) -> AfterStop {
         let (clients, connections) = mpsc::unbounded_channel();
         let accepting = tokio::spawn(accept(self.node, self.memcached, self.redis, accepted, clients));
-        self.running.serve(UnboundedReceiverStream::new(connections), move || accepting.abort(), shutdown).await;
+        self.running.serve(UnboundedReceiverStream::new(connections), move || accepting.abort(), shutdown).await
     }
 }
 

@@ -76,6 +76,11 @@ pub(crate) enum ClusterCommand {
     Pause,
     /// Let replicas move again.
     Resume,
+    /// Let Lua or SQL run again that was quarantined, because it crashed or ignored its time limit.
+    Lift {
+        /// The incident's id, from `cirrus status` or from the error QUARANTINED.
+        incident: String,
+    },
     /// Show or change the settings of the whole cluster.
     Settings {
         #[command(subcommand)]

@@ -89,6 +89,14 @@ impl Admin<'_> {
         self.raw.send(request).await
     }
 
+    /// Lets quarantined code run again. The incident's id is in the status, and in the metadata `incident` of the error QUARANTINED.
+    pub async fn lift_quarantine(
+        self,
+        incident_id: impl Into<String>,
+    ) -> Result<v1::LiftQuarantineResponse, ClientError> {
+        self.raw.send(v1::LiftQuarantineRequest { incident_id: incident_id.into() }).await
+    }
+
     /// Raises the feature level, after which older versions cannot return.
     pub async fn finalize_upgrade(self) -> Result<v1::FinalizeUpgradeResponse, ClientError> {
         self.raw.send(v1::FinalizeUpgradeRequest {}).await

@@ -123,6 +123,7 @@ unary!(read v1::PauseMovesRequest => v1::PauseMovesResponse, "/cirrus.v1.Cluster
 unary!(read v1::ListEventsRequest => v1::ListEventsResponse, "/cirrus.v1.Cluster/ListEvents", |_| Route::Catalog);
 unary!(read v1::GetSettingsRequest => v1::GetSettingsResponse, "/cirrus.v1.Cluster/GetSettings", |_| Route::Catalog);
 unary!(read v1::ChangeSettingsRequest => v1::ChangeSettingsResponse, "/cirrus.v1.Cluster/ChangeSettings", |_| Route::Catalog);
+unary!(read v1::LiftQuarantineRequest => v1::LiftQuarantineResponse, "/cirrus.v1.Cluster/LiftQuarantine", |_| Route::Any);
 unary!(read v1::FinalizeUpgradeRequest => v1::FinalizeUpgradeResponse, "/cirrus.v1.Cluster/FinalizeUpgrade", |_| Route::Catalog);
 unary!(slow v1::InitClusterRequest => v1::InitClusterResponse, "/cirrus.v1.Cluster/InitCluster");
 unary!(slow v1::RecoverRequest => v1::RecoverResponse, "/cirrus.v1.Cluster/Recover");

@@ -301,6 +301,10 @@ impl Cluster for Service {
         Err(Status::unimplemented("not part of these tests"))
     }
 
+    async fn lift_quarantine(&self, _: Request<v1::LiftQuarantineRequest>) -> Answer<v1::LiftQuarantineResponse> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
     async fn finalize_upgrade(&self, _: Request<v1::FinalizeUpgradeRequest>) -> Answer<v1::FinalizeUpgradeResponse> {
         Err(Status::unimplemented("not part of these tests"))
     }

@@ -5,6 +5,9 @@
 //! applies this entry before it evaluates such a call, and waits until its node's copy of the catalog has caught up. After the
 //! acknowledgement, therefore, no node runs an older version, and calls need no extra round trip.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use bytes::Bytes;
 use cirrus_devtools::Warning;
 use cirrus_machine::threads;
@@ -18,6 +21,7 @@ use cirrus_proto::v1::{
     UploadLibraryResponse,
 };
 use cirrus_proto::{Failure, Reason};
+use cirrus_quarantine::{Quarantine, Suspect};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -38,9 +42,10 @@ impl Definitions {
     ) -> Result<UploadLibraryResponse, Failure> {
         let source = request.source.clone();
         match self.router.change_and_fence(Kind::UploadLibrary(request), deadline).await? {
-            Some(reply::Kind::UploadLibrary(response)) => {
-                Ok(UploadLibraryResponse { warnings: lint_warnings(source, false).await, ..response })
-            }
+            Some(reply::Kind::UploadLibrary(response)) => Ok(UploadLibraryResponse {
+                warnings: lint_warnings(self.quarantine(), source, false).await,
+                ..response
+            }),
             other => Err(unexpected(other)),
         }
     }
@@ -55,7 +60,8 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<LintLibraryResponse, Failure> {
         self.cluster.limits().check_source("source", &request.source)?;
-        match tokio::time::timeout_at(deadline, lint_warnings(request.source, request.is_test)).await {
+        match tokio::time::timeout_at(deadline, lint_warnings(self.quarantine(), request.source, request.is_test)).await
+        {
             Ok(warnings) => Ok(LintLibraryResponse { warnings }),
             Err(_) => Err(Failure::new(Reason::DeadlineExceeded, "the source was not linted before the deadline")),
         }
@@ -170,17 +176,28 @@ impl Definitions {
 /// Allows one lint run at a time, since each needs several megabytes of memory and keeps a processor busy.
 static LINTING: Semaphore = Semaphore::const_new(1);
 
-async fn lint_warnings(source: Bytes, is_test: bool) -> Vec<LintWarning> {
+/// The linter cannot be stopped. It counts as stalled after this much processor time.
+const LINT_TIME_MAX: Duration = Duration::from_secs(30);
+
+async fn lint_warnings(quarantine: Arc<Quarantine>, source: Bytes, is_test: bool) -> Vec<LintWarning> {
     // This cannot fail, since the semaphore is never closed.
     let permit = LINTING.acquire().await;
     let lint = move || {
         // The thread keeps the permit, even if the client leaves.
         let _permit = permit;
-        if is_test { cirrus_devtools::lint_test(&source) } else { cirrus_devtools::lint(&source) }
+        quarantine.run(&Suspect::definition(&source), || {
+            cirrus_stack::start_time_limit(LINT_TIME_MAX);
+            if is_test { cirrus_devtools::lint_test(&source) } else { cirrus_devtools::lint(&source) }
+        })
     };
-    let warnings = threads::spawn_blocking(lint).await;
-    // The linter does not panic, so its task only fails if the node is stopping.
-    let warnings = warnings.unwrap_or_default().into_iter();
+    let linted = threads::spawn_blocking(lint).await.map_err(Failure::internal);
+    let warnings = match linted.and_then(|linted| linted) {
+        Ok(warnings) => warnings.into_iter(),
+        Err(failure) => {
+            let message = format!("the source was not linted ({})", failure.reason.as_str());
+            return vec![LintWarning { line: 1, column: 0, code: "not-linted".to_owned(), message }];
+        }
+    };
     let message = |warning: Warning| LintWarning {
         line: warning.line,
         column: warning.column.unwrap_or(0),

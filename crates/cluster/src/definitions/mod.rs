@@ -9,6 +9,7 @@ pub(crate) mod schemas;
 use std::sync::Arc;
 
 use cirrus_evaluator::Evaluators;
+use cirrus_quarantine::Quarantine;
 
 use crate::databases::Databases;
 use crate::routing::Router;
@@ -36,5 +37,9 @@ impl Definitions {
             evaluators: evaluators.clone(),
             databases: databases.clone(),
         })
+    }
+
+    pub(crate) fn quarantine(&self) -> Arc<Quarantine> {
+        self.evaluators.quarantine().clone()
     }
 }

@@ -14,6 +14,7 @@ use cirrus_proto::v1::{
     SqlPutSchemaRequest, SqlSchema, SqlTrySchemaRequest, SqlTrySchemaResponse,
 };
 use cirrus_proto::{Failure, Principal, Reason, feature_level};
+use cirrus_quarantine::Suspect;
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -116,11 +117,16 @@ impl Rollouts {
             };
         let (limits, floor) = (*self.cluster.sql_limits(), self.cluster.layout().number_floor());
         let version = current.as_ref().map_or(0, |current| current.version).max(floor) + 1;
+        let source = request.encode_to_vec();
         let plan = move || match current {
             Some(current) if is_unchanged(&current, &request) => Ok(current),
             current => cirrus_sql::next_version(current.as_ref(), &request, version, &limits),
         };
-        threads::spawn_blocking(plan).await.map_err(Failure::internal)?
+
+        let quarantine = self.definitions.quarantine();
+        threads::spawn_blocking(move || quarantine.run(&Suspect::definition(&source), plan)?)
+            .await
+            .map_err(Failure::internal)?
     }
 
     /// Counts the outdated databases. Returns the largest one, and random others.

@@ -19,6 +19,7 @@ use cirrus_proto::v1::{
     CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, ProcedureDeclaration, Schedule, Trigger,
 };
 use cirrus_proto::{Advice, Failure, Principal, Reason};
+use cirrus_quarantine::{Leak, Quarantine};
 use cirrus_replication::{Deferral, Stopped, ThreadKind};
 use cirrus_sql::changed_databases;
 use tokio::time::Instant;
@@ -51,6 +52,7 @@ pub(crate) struct CallContext {
     pub(crate) rights: Arc<Rights>,
     pub(crate) shares: Arc<Shares>,
     pub(crate) stored: Arc<StoredBytes>,
+    pub(crate) quarantine: Arc<Quarantine>,
 }
 
 /// A Luau runtime, together with everything that its calls need except the shard's data.
@@ -367,6 +369,12 @@ impl CallRunner {
             self.versions.record(library, runnable.source.version, outcome.is_err());
         }
         Ok(outcome?)
+    }
+}
+
+impl Leak for CallRunner {
+    fn leak(&mut self) {
+        self.runtime.reset_after_abort();
     }
 }
 

@@ -13,6 +13,7 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::RequestId;
 use cirrus_proto::{Failure, Reason};
+use cirrus_quarantine::{Code, Quarantine};
 use cirrus_replication::{Executed, LocalLock, LockOutcome, OwnedSnapshot, Shard};
 use cirrus_sql::{DatabaseId, PendingChange, PrivateCopy, Schema};
 use prost::Message as _;
@@ -40,6 +41,7 @@ pub(crate) struct CopyContext {
     pub(super) rights: Arc<Rights>,
     pub(super) shares: Arc<Shares>,
     stored: Arc<StoredBytes>,
+    quarantine: Arc<Quarantine>,
     copies: Limiter,
     /// Counts bytes.
     memory: Limiter,
@@ -53,6 +55,7 @@ impl CopyContext {
         rights: &Arc<Rights>,
         shares: &Arc<Shares>,
         stored: &Arc<StoredBytes>,
+        quarantine: &Arc<Quarantine>,
     ) -> Arc<Self> {
         let (catalog, rights, shares) = (catalog.clone(), rights.clone(), shares.clone());
         let pool = ReadPool::with_size("statement", THREADS_PER_CORE);
@@ -62,6 +65,7 @@ impl CopyContext {
             rights,
             shares,
             stored: stored.clone(),
+            quarantine: quarantine.clone(),
             copies: Limiter::new("SQL transactions", limits.transactions),
             memory: Limiter::new("bytes in SQL transactions", memory_capacity_bytes(&limits)),
             pool,
@@ -145,7 +149,11 @@ impl Target {
         work: impl FnOnce(&Target) -> Result<R, Failure> + Send + 'static,
     ) -> Result<R, Failure> {
         let this = self.clone();
-        let measured = move |(): &mut (), _: &_| this.context.shares.measure(this.claim(), || work(&this));
+        let measured = move |(): &mut (), _: &_| {
+            let code = if this.caller.is_some() { Code::Sql(&[]) } else { Code::Upgrade(&this.id.dbname) };
+            let supervised = || this.context.quarantine.run(&this.claim().suspect(code), || work(&this))?;
+            this.context.shares.measure(this.claim(), supervised)
+        };
         self.context.pool.run_without_snapshot(&self.shard, &self.id.user, self.deadline, || Ok(()), measured).await
     }
 

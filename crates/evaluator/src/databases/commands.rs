@@ -11,6 +11,7 @@ use cirrus_proto::internal::v1::{self as pb, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{BatchRequest, SqlDatabase, SqlExecuteResponse, SqlResult, SqlStatement};
 use cirrus_proto::{Failure, Reason};
+use cirrus_quarantine::Leak;
 use cirrus_replication::WaitLimit;
 use cirrus_sql::{DatabaseId, Databases, Prepared, Removal, Request, Schema, Spent, Staging, blame_upgrade};
 use prost::Message as _;
@@ -89,6 +90,12 @@ pub(crate) struct SqlCommands {
     pub(crate) call_upgrades: Option<CallUpgrades>,
     /// Only a shard's executor has one.
     pub(crate) gate: Option<Gate>,
+}
+
+impl Leak for SqlCommands {
+    fn leak(&mut self) {
+        std::mem::forget(self.databases.take());
+    }
 }
 
 impl SqlCommands {

@@ -4,7 +4,9 @@ use cirrus_engine::Transaction;
 use cirrus_engine::schedules::{self, Next, Tick};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::{RunSchedule, ScheduleTurn, reply};
+use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Schedule, ScheduleRun};
+use cirrus_quarantine::{Code, Suspect};
 use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 
 use super::{ShardEvaluator, evaluated};
@@ -63,7 +65,17 @@ impl ShardEvaluator {
         transaction: &mut Transaction<'_>,
     ) -> Result<ScheduleRun, Stopped> {
         let before = transaction.savepoint();
-        let (library_version, outcome) = match self.calls.tick((schedule, tick), transaction, &mut self.sql) {
+        let suspect =
+            Suspect { code: Code::Handler(&schedule.procedure), caller: None, user: routing_key(&schedule.key) };
+        // After an abort nothing can be written, so the tick is retried. It is then refused, which is its outcome.
+        let ticked = match self.quarantine.check(&suspect) {
+            Ok(()) => {
+                self.supervised(&suspect, |this| this.calls.tick((schedule, tick), transaction, &mut this.sql))?
+            }
+            Err(refusal) => Err(refusal.into()),
+        };
+
+        let (library_version, outcome) = match ticked {
             Ok(ended) => ended,
             Err(Stopped::Failed(failure)) if !matches!(failure.reason, Reason::NotReady | Reason::Internal) => {
                 (0, Err(failure))

@@ -6,6 +6,7 @@ use cirrus_engine::timers::Timer;
 use cirrus_engine::{Savepoint, Transaction};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::{Caller, RunTimer, TimerOutcome, TimerTurn, reply};
+use cirrus_quarantine::{Code, Suspect};
 use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 use tokio::time::Instant;
 
@@ -39,15 +40,19 @@ pub(super) fn run(
             return Ok(evaluated(reply::Kind::TimerTurn(turn)));
         }
     };
+    // If the handler is quarantined, this command fails. The next one brings that failure, and records it.
+    let suspect = Suspect { code: Code::Handler(&timer.stored.procedure), caller: None, user: &user };
     let attempt = match &request.failure {
         Some(failure) => Err(Stopped::Failed(failure.clone().into())),
-        None => match attempt(evaluator, &timer, claim, transaction, before) {
-            // These are problems of the node, after which nothing can be written.
-            Err(Stopped::Failed(failure)) if matches!(failure.reason, Reason::NotReady | Reason::Internal) => {
-                return Err(failure.into());
+        None => {
+            match evaluator.supervised(&suspect, |evaluator| attempt(evaluator, &timer, claim, transaction, before))? {
+                // These are problems of the node, after which nothing can be written.
+                Err(Stopped::Failed(failure)) if matches!(failure.reason, Reason::NotReady | Reason::Internal) => {
+                    return Err(failure.into());
+                }
+                attempt => attempt,
             }
-            attempt => attempt,
-        },
+        }
     };
     let (outcome, procedure) = match attempt {
         Ok(version) => (TimerOutcome::Done, Some((timer.stored.procedure, version))),

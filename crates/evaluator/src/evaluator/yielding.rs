@@ -10,11 +10,12 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, SqlUpgrade};
 use cirrus_proto::limits::SqlLimits;
+use cirrus_quarantine::Quarantine;
 use cirrus_replication::{Attempt, Deferral, Outcome, Preparation};
 use cirrus_sql::{DatabaseId, Prepared};
 use parking_lot::Mutex;
 
-use super::ShardEvaluator;
+use super::{ShardEvaluator, suspects};
 use crate::catalog::CatalogHandle;
 use crate::databases::{CallUpgrades, Schemas, SqlCommands, database_message};
 use crate::shares::{Claim, Shares};
@@ -47,6 +48,7 @@ struct SqlPreparation {
     limits: SqlLimits,
     catalog: Arc<CatalogHandle>,
     shares: Arc<Shares>,
+    quarantine: Arc<Quarantine>,
     result: PreparedSql,
     deliver_to: Arc<Mutex<PreparedSql>>,
 }
@@ -120,6 +122,7 @@ impl ShardEvaluator {
             limits: *self.sql.limits(),
             catalog: self.catalog.clone(),
             shares: self.shares.clone(),
+            quarantine: self.quarantine.clone(),
             result: PreparedSql { outcomes: None, upgraded },
             deliver_to: self.yielding.delivered.clone(),
         }))
@@ -148,8 +151,11 @@ impl SqlPreparation {
 impl Preparation for SqlPreparation {
     fn run(&mut self, transaction: &mut Transaction<'_>) {
         let claim = Claim::of_command(&self.command);
-        // If SQLite cannot be used at all, the command's evaluation reports that.
-        self.result.outcomes = self.shares.measure(claim, || self.record_outcomes(transaction)).ok();
+        let suspect = suspects::of_command(&self.command).expect("only commands with users' code yield");
+        let record = || self.quarantine.run(&suspect, || self.record_outcomes(transaction))?;
+
+        // If SQLite cannot be used at all, or the command is quarantined, its evaluation reports that.
+        self.result.outcomes = self.shares.measure(claim, record).ok();
     }
 
     fn deliver(self: Box<Self>) {

@@ -10,6 +10,7 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, ReadConsistency};
 use cirrus_proto::{Failure, Principal, Reason};
+use cirrus_quarantine::{Code, Leak};
 use cirrus_replication::{Shard, SnapshotView, Stopped, is_final};
 use tokio::time::Instant;
 
@@ -34,6 +35,13 @@ pub(crate) struct ReadCalls {
 struct Reader {
     runner: CallRunner,
     sql: SqlCommands,
+}
+
+impl Leak for Reader {
+    fn leak(&mut self) {
+        self.runner.leak();
+        self.sql.leak();
+    }
 }
 
 impl ReadCalls {
@@ -66,8 +74,9 @@ impl ReadCalls {
         let (key, catalog) = (request.key.clone(), self.context.catalog.clone());
         let (caller, reports_reads) = (query.caller.clone(), query.reports_reads);
         let is_stale = request.consistency() == ReadConsistency::Stale;
-        let read = move |Reader { runner, sql }: &mut Reader, view: &SnapshotView<'_>| {
-            runner.serve(shard_id);
+        let quarantine = self.context.quarantine.clone();
+        let read = move |reader: &mut Reader, view: &SnapshotView<'_>| {
+            reader.runner.serve(shard_id);
             let stored = ShardHead::load(view)?;
             let mut head = stored;
             if time == ReadTime::Now {
@@ -81,9 +90,11 @@ impl ReadCalls {
             let claim = Claim::of_caller(caller.as_ref(), routing_key(&request.key));
             shares.check_debt(claim)?;
             let principal = caller.as_ref().map_or(Principal::Cluster, Principal::Client);
-            let answer = match shares
-                .measure(claim, || runner.read(principal, &request, reports_reads, &mut transaction, sql))
-            {
+            let call = |Reader { runner, sql }: &mut Reader| {
+                runner.read(principal, &request, reports_reads, &mut transaction, sql)
+            };
+            let suspect = claim.suspect(Code::Call(&request));
+            let answer = match shares.measure(claim, || quarantine.run_with(&suspect, reader, call))? {
                 Ok((response, None)) => Ok(query_result::Kind::Call(response)),
                 Ok((response, reads)) => {
                     Ok(query_result::Kind::CallWithReads(CallWithReads { response: Some(response), reads }))

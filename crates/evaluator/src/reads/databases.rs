@@ -13,6 +13,7 @@ use cirrus_proto::internal::v1::{Query, SqlShardList, SqlShardListResult, query,
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{ReadConsistency, SlotRange, SqlDatabase, SqlQueryResponse};
 use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_quarantine::{Code, Leak, Quarantine, Suspect};
 use cirrus_replication::{Shard, ShardClock, SnapshotView};
 use cirrus_sql::{Databases, ListFilter, Request, Staging};
 use tokio::time::Instant;
@@ -20,6 +21,7 @@ use tokio::time::Instant;
 use super::fleet;
 use super::kill_on_drop::KillOnDrop;
 use super::outcome::SqlAttempt;
+use crate::calls::CallContext;
 use crate::catalog::{CATALOG_WAIT, CatalogHandle};
 use crate::copies::LargeChanges;
 use crate::databases::messages::{
@@ -34,6 +36,7 @@ pub(crate) struct SqlReads {
     limits: SqlLimits,
     catalog: Arc<CatalogHandle>,
     shares: Arc<Shares>,
+    quarantine: Arc<Quarantine>,
     pool: ReadPool<Reader>,
     large: Arc<LargeChanges>,
 }
@@ -44,14 +47,17 @@ struct Reader {
     meters: SqlMeters,
 }
 
+impl Leak for Reader {
+    fn leak(&mut self) {
+        let fresh = Databases::new(*self.databases.limits()).expect("these limits have worked before");
+        std::mem::forget(std::mem::replace(&mut self.databases, fresh));
+    }
+}
+
 impl SqlReads {
-    pub(crate) fn new(
-        limits: SqlLimits,
-        catalog: Arc<CatalogHandle>,
-        shares: Arc<Shares>,
-        large: Arc<LargeChanges>,
-    ) -> Self {
-        SqlReads { limits, catalog, shares, large, pool: ReadPool::new("query") }
+    pub(crate) fn new(limits: SqlLimits, context: &CallContext, large: Arc<LargeChanges>) -> Self {
+        let CallContext { catalog, shares, quarantine, .. } = context.clone();
+        SqlReads { limits, catalog, shares, quarantine, large, pool: ReadPool::new("query") }
     }
 
     /// Closes all open databases.
@@ -72,8 +78,11 @@ impl SqlReads {
         if let Some(query::Kind::SqlTryUpgrade(trial)) = &query.kind {
             let (trial, limits, state, now_ms) =
                 (trial.clone(), self.limits, shard.state().clone(), shard.clock().now().now_ms);
-            let tried =
-                cirrus_machine::threads::spawn_blocking(move || fleet::try_upgrade(&trial, &state, limits, now_ms));
+            let quarantine = self.quarantine.clone();
+            let tried = cirrus_machine::threads::spawn_blocking(move || {
+                quarantine
+                    .run(&Suspect::definition(&trial.schema), || fleet::try_upgrade(&trial, &state, limits, now_ms))?
+            });
             return Ok(query_result::Kind::SqlTryUpgrade(Box::new(tried.await.map_err(Failure::internal)??)));
         }
         let mut staging = staging_for_reads(&self.catalog, shard, query.consistency());
@@ -102,6 +111,7 @@ impl SqlReads {
     ) -> Result<SqlAttempt<query_result::Kind>, Failure> {
         let (catalog, clock) = (self.catalog.clone(), shard.clock().clone());
         let (limits, shares) = (self.limits, self.shares.clone());
+        let quarantine = self.quarantine.clone();
         // If this future is dropped, the query stops.
         let guard = KillOnDrop::default();
         let killed = guard.flag();
@@ -113,8 +123,12 @@ impl SqlReads {
             let query = query.kind.as_ref().ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?;
             let (kind, sizes) = kind_and_sizes(query);
             let began = Instant::now();
-            let outcome = shares
-                .measure(claim, || answer(&mut reader.databases, (&catalog, &clock, staging), view, query, &killed));
+            let run =
+                |reader: &mut Reader| answer(&mut reader.databases, (&catalog, &clock, staging), view, query, &killed);
+            let outcome = shares.measure(claim, || match code_of(query) {
+                Some(code) => quarantine.run_with(&claim.suspect(code), reader, run)?,
+                None => run(reader),
+            });
             let outcome = SqlAttempt::of(outcome, &mut reader.databases);
             if !matches!(outcome, Ok(SqlAttempt::NeedsUpgrade)) {
                 reader.meters.record(kind, began.elapsed(), &outcome, 0, sizes);
@@ -158,6 +172,15 @@ pub fn export_database(
 /// NO_LEADER.
 pub fn check_user(shard: &Shard, user: &[u8]) -> Result<(), Failure> {
     shard.own_slots()?.map_or(Ok(()), |own| own.check([SlotRange::of_user(user)]))
+}
+
+/// Returns `None` if the query opens no database.
+fn code_of(query: &query::Kind) -> Option<Code<'_>> {
+    match query {
+        query::Kind::SqlList(_) => None,
+        query::Kind::SqlQuery(request) => Some(Code::Sql(&request.statements)),
+        _ => Some(Code::Sql(&[])),
+    }
 }
 
 /// Returns the kind and the sizes of a query, for the metrics.

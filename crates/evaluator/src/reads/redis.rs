@@ -24,7 +24,7 @@ pub(crate) async fn read(
     limits: &Limits,
     deadline: Instant,
 ) -> Result<Option<RedisExecuteResponse>, Failure> {
-    let CallContext { rights, shares, catalog, .. } = context;
+    let CallContext { rights, shares, catalog, quarantine, .. } = context;
     shard.read_barrier(deadline).await?;
     let policy = rights.for_read(shard, ReadConsistency::Linearizable, deadline).await?;
     if let Principal::Client(caller) = command.principal() {
@@ -39,7 +39,7 @@ pub(crate) async fn read(
     let mut transaction = Transaction::isolated(&isolation, head, limits);
     transaction.set_read_only(true);
     let response = shares.measure(Claim::of_command(command), || {
-        run(&mut Runner::default(), rights, (command, request), &mut transaction, Pace::Read)
+        run(&mut Runner::default(), rights, quarantine, (command, request), &mut transaction, Pace::Read)
     });
     Ok(response.ok().filter(|_| !transaction.is_discarded() && transaction.expiry().latest_ms() <= stored_clock_ms))
 }

@@ -16,6 +16,7 @@ use cirrus_access::Policy;
 use cirrus_proto::internal::v1::{Caller, Command, Query};
 use cirrus_proto::v1::Usage;
 use cirrus_proto::{Failure, Reason};
+use cirrus_quarantine::{Code, Suspect};
 use hashbrown::DefaultHashBuilder;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -65,6 +66,11 @@ impl<'a> Claim<'a> {
     /// Returns a query's claim.
     pub fn of_query(query: &'a Query) -> Self {
         Claim::of_caller(query.caller.as_ref(), cirrus_engine::describe_query(query).scope.user())
+    }
+
+    /// Describes the request's code for the quarantine.
+    pub fn suspect(self, code: Code<'a>) -> Suspect<'a> {
+        Suspect { code, caller: self.caller, user: self.user }
     }
 
     /// Returns the user for whom the request counts; empty if it concerns many.

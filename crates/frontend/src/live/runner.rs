@@ -360,7 +360,9 @@ fn outcome_of(CallResponse { result, value, failure, .. }: CallResponse) -> Outc
 fn after_failure(failure: Failure) -> Result<Option<Next>, Interrupted> {
     match failure.reason {
         // An operator has stopped it, or it has not run at all.
-        Reason::CallKilled | Reason::SqlKilled | Reason::TransactionTooLarge => Err(Interrupted::Final(failure)),
+        Reason::CallKilled | Reason::SqlKilled | Reason::Quarantined | Reason::TransactionTooLarge => {
+            Err(Interrupted::Final(failure))
+        }
         Reason::CallTimeout | Reason::SqlTimeout | Reason::SchemaUpgradeFailed => Ok(Some(Next::Retry)),
         _ => Ok(None),
     }

@@ -21,6 +21,12 @@ operations! {
             if names_users && !front.authorizer.allows(&context.caller, Action::Cluster, context.method) {
                 status.shards.iter_mut().for_each(|shard| shard.hot_users.clear());
             }
+            if request.scope() == v1::StatusScope::Cluster {
+                let incidents = front.node.backstop().warnings();
+                if !incidents.is_empty() && front.authorizer.allows(&context.caller, Action::Cluster, context.method) {
+                    status.warnings.extend(incidents);
+                }
+            }
             Ok(status)
         };
     "Cluster/GetMetrics": v1::GetMetricsRequest => one v1::GetMetricsResponse, Need::Credentials,
@@ -58,6 +64,8 @@ operations! {
         |front, context, request| front.node.placement().change_settings(request, context.deadline).await;
     "Cluster/FinalizeUpgrade": v1::FinalizeUpgradeRequest => one v1::FinalizeUpgradeResponse, Need::RightOrFirstAdministrator(Action::Cluster),
         |front, context, request| front.node.placement().finalize_upgrade(request, context.deadline).await;
+    "Cluster/LiftQuarantine": v1::LiftQuarantineRequest => one v1::LiftQuarantineResponse, Need::Right(Action::Cluster),
+        |front, _context, request| front.node.backstop().lift(request).await;
     "Cluster/Recover": v1::RecoverRequest => one v1::RecoverResponse, Need::LocalRight(Action::Cluster),
         |front, context, request| {
             let has_consent = request.accept_data_loss;

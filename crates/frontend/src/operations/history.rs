@@ -39,7 +39,7 @@ operations! {
             let run = move || {
                 // The thread keeps the permit, even if the client leaves.
                 let _held = held;
-                meter.measure(query).inspect(|answer| meter.charge_answer(answer.encoded_len()))
+                meter.run_sql(query).inspect(|answer| meter.charge_answer(answer.encoded_len()))
             };
             front.stopping.or(async { threads::spawn_blocking(run).await.map_err(Failure::internal)? }).await
         };

@@ -146,6 +146,8 @@ pub(crate) trait Streamed: Send + Sized + 'static {
 
     /// The name of the streamed data in messages to clients, for example "export".
     const WHAT: &'static str;
+    /// Whether SQLite runs. If not, the request also works in quarantine.
+    const RUNS_SQL: bool;
 
     /// Names the rights that the caller needs.
     fn needs(database: Resource<'_>, check: Check<'_>) -> Result<(), Failure>;
@@ -223,7 +225,8 @@ impl DatabaseStreams {
                 let meter = Meter::new(&evaluators, caller, user);
                 let running = meter.enter(deadline).await?;
                 threads::spawn_blocking(move || {
-                    let outcome = meter.measure(|| request.produce(&evaluators, &limits, &shard, &mut sender));
+                    let produce = || request.produce(&evaluators, &limits, &shard, &mut sender);
+                    let outcome = if R::RUNS_SQL { meter.run_sql(produce) } else { meter.measure(produce) };
                     sender.end(outcome);
                     drop(running);
                 });
@@ -257,6 +260,7 @@ impl Streamed for SqlExportRequest {
     type Message = SqlExportResponse;
 
     const WHAT: &'static str = "export";
+    const RUNS_SQL: bool = false;
 
     fn needs(database: Resource<'_>, check: Check<'_>) -> Result<(), Failure> {
         check(Action::Read, database)
@@ -311,6 +315,7 @@ impl Streamed for SqlQueryStreamRequest {
     type Message = SqlQueryStreamResponse;
 
     const WHAT: &'static str = "query";
+    const RUNS_SQL: bool = true;
 
     fn needs(database: Resource<'_>, check: Check<'_>) -> Result<(), Failure> {
         needs::of_sql_query(database, check)

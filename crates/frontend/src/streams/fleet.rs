@@ -224,7 +224,7 @@ impl FleetQuery {
         work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
         let meter = Meter::new(self.shards.evaluators(), &self.caller, b"");
-        let outcome = threads::spawn_blocking(move || meter.measure(work)).await.map_err(Failure::internal)?;
+        let outcome = threads::spawn_blocking(move || meter.run_sql(work)).await.map_err(Failure::internal)?;
         outcome.map_err(|failure| Failure { message: format!("summary: {}", failure.message), ..failure })
     }
 

@@ -61,7 +61,7 @@ pub(crate) async fn run(
     let storing = tokio::spawn(async move {
         let _permit = permit;
         let prepared =
-            threads::spawn_blocking(move || meter.measure(|| cirrus_sql::Import::prepare(&file, &limits))).await;
+            threads::spawn_blocking(move || meter.run_sql(|| cirrus_sql::Import::prepare(&file, &limits))).await;
         databases.import_database(&caller, database, prepared.map_err(Failure::internal)??, migration, deadline).await
     });
     Ok(SqlImportResponse { size_bytes: storing.await.map_err(failed)?? })

@@ -24,6 +24,7 @@ use cirrus_proto::internal::v1::restore_user::Step;
 use cirrus_proto::internal::v1::{Command, LogCursor, RestoreUser};
 use cirrus_proto::v1::{Moment, Partners, RestoreUsersRequest, RestoreUsersResponse, UserDifference, UserToRestore};
 use cirrus_proto::{Advice, Failure, Reason};
+use cirrus_quarantine::Quarantine;
 use cirrus_sql::DatabaseId;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -65,12 +66,19 @@ pub struct UserRestore {
     cluster: Arc<ClusterView>,
     router: Arc<Router>,
     past: Arc<Past>,
+    quarantine: Arc<Quarantine>,
 }
 
 impl UserRestore {
     /// Creates it from the parts that it uses.
-    pub fn new(keys: Keys, cluster: &Arc<ClusterView>, router: &Arc<Router>, past: &Arc<Past>) -> Arc<Self> {
-        Arc::new(UserRestore { keys, cluster: cluster.clone(), router: router.clone(), past: past.clone() })
+    pub fn new(
+        keys: Keys,
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        past: &Arc<Past>,
+        quarantine: Arc<Quarantine>,
+    ) -> Arc<Self> {
+        Arc::new(UserRestore { keys, cluster: cluster.clone(), router: router.clone(), past: past.clone(), quarantine })
     }
 
     /// Restores users one after the other, and sends each one's difference when it is done. Dropping the future leaves no user half done.
@@ -212,9 +220,10 @@ impl UserRestore {
     async fn describe_restore(&self, wanted: Wanted, present: &Present) -> Result<UserDifference, Failure> {
         let (present, now_ms, limits) =
             (present.excerpt.data(&wanted.user)?.clone(), self.cluster.now_ms(), *self.cluster.sql_limits());
+        let quarantine = self.quarantine.clone();
         let comparing = threads::spawn_blocking(move || {
             let (mut difference, _) = wanted.compare(&present, now_ms)?;
-            wanted.compare_rows(&present, &mut difference, limits);
+            wanted.compare_rows(&present, &mut difference, limits, &quarantine);
             Ok(difference)
         });
         comparing.await.map_err(Failure::internal)?

@@ -14,6 +14,7 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::ValueType;
 use cirrus_proto::v1::{DatabaseDifference, KeyDifference, Moment, UserDifference};
 use cirrus_proto::{Failure, Reason};
+use cirrus_quarantine::{Code, Quarantine, Suspect};
 use cirrus_sql::{DatabaseId, Databases, has_contents_of};
 
 use crate::past::excerpt::live_value;
@@ -210,12 +211,20 @@ impl Wanted {
     }
 
     /// Adds the tables whose rows differ. `present` must have its pages. This runs SQL, so it blocks.
-    pub(super) fn compare_rows(&self, present: &MemoryView, difference: &mut UserDifference, limits: SqlLimits) {
+    pub(super) fn compare_rows(
+        &self,
+        present: &MemoryView,
+        difference: &mut UserDifference,
+        limits: SqlLimits,
+        quarantine: &Quarantine,
+    ) {
+        let suspect = Suspect { code: Code::Sql(&[]), caller: None, user: &self.user };
         for database in &mut difference.databases {
             let id = cirrus_evaluator::databases::database_id(&database.database.clone().unwrap_or_default());
             let now = database.is_present.then_some((present as &dyn View, &id));
             let then = self.databases.get(&id).map(|(source, _)| (&self.source as &dyn View, source));
-            match Databases::new(limits).and_then(|mut databases| databases.compare(now, then)) {
+            let compare = || Databases::new(limits)?.compare(now, then);
+            match quarantine.run(&suspect, compare).and_then(|compared| compared) {
                 Ok(tables) => database.tables = tables,
                 Err(failure) => database.problem = failure.message,
             }

@@ -62,6 +62,11 @@ impl CpuBudget {
     /// Starts the budget of a new call, which must run on the calling thread. If `patience` is set, the budget also runs out after this
     /// much elapsed time.
     pub(crate) fn start(&self, limit: Duration, patience: Option<Duration>) {
+        match patience {
+            Some(_) => cirrus_stack::expect_brief_run(),
+            None => cirrus_stack::start_time_limit(limit),
+        }
+
         let now = self.now_ns();
         let wall = limit.saturating_mul(WALL_FACTOR).max(WALL_MIN).min(patience.unwrap_or(Duration::MAX));
         self.started_ns.store(now, Relaxed);

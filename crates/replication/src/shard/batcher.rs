@@ -467,6 +467,7 @@ pub fn is_final(reason: Reason) -> bool {
             | Reason::CallMemory
             | Reason::ProcedureSuspended
             | Reason::LibraryBusy
+            | Reason::Quarantined
             | Reason::ShareExceeded
             | Reason::LibraryBudgetExceeded
     )

@@ -45,9 +45,9 @@ pub struct SqlSection {
     pub transaction_idle_ms: u64,
     /// How long such a transaction may last, in milliseconds.
     pub transaction_ms: u64,
-    /// Maximum number of such transactions on a node, open or waiting. One user may have a sixteenth of them.
+    /// Maximum number of such transactions on a node, open or waiting. Accounts and users get shares of them.
     pub transactions: usize,
-    /// Maximum memory of all these transactions, in bytes. One user may have a quarter of it, or what the largest change needs.
+    /// Maximum memory of all these transactions, in bytes. It is raised if the largest change would need more than a quarter.
     pub transaction_bytes: usize,
     /// Maximum number of concurrent imports on the node. Each holds its file in memory.
     pub imports: usize,

@@ -66,6 +66,7 @@ pub(super) fn all() -> HashMap<String, Method> {
             SqlPutSphivedbSettingsRequest, SqlRunRequest, SqlTrySchemaRequest, SqlChangeRolloutRequest,
             StatusRequest, AddNodeRequest, DrainNodeRequest, RemoveNodeRequest, SplitShardsRequest, GetPlanRequest,
             PauseMovesRequest, ListEventsRequest, GetSettingsRequest, ChangeSettingsRequest, FinalizeUpgradeRequest,
+            LiftQuarantineRequest,
             InitClusterRequest, RecoverRequest, GetMetricsRequest,
             HistoryGetRequest, HistoryQueryRequest,
             CreateBackupRequest, GetBackupStatusRequest, ScheduleBackupsRequest, StopBackupsRequest,

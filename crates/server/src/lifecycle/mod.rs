@@ -2,6 +2,7 @@
 
 pub(crate) mod certificate;
 pub(crate) mod readiness;
+pub(crate) mod restart;
 pub(crate) mod running;
 pub(crate) mod stop;
 pub(crate) mod supervisor;

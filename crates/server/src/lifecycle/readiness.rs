@@ -28,6 +28,8 @@ pub(crate) enum State {
     Ready,
     /// The node is handing over its leadership and finishing its requests.
     Stopping,
+    /// The same, but the process will start again by itself.
+    Restarting,
     /// The node has failed, and a restart may help.
     Failed(String),
 }
@@ -40,8 +42,13 @@ impl State {
             State::Starting => Some("starting: opening storage".to_owned()),
             State::NotReady(reason) => Some(format!("not ready: {reason}")),
             State::Stopping => Some("stopping".to_owned()),
+            State::Restarting => Some("restarting, since users' code has crashed or stalled".to_owned()),
             State::Failed(fault) => Some(format!("failed: {fault}")),
         }
+    }
+
+    fn is_final(&self) -> bool {
+        matches!(self, State::Stopping | State::Restarting)
     }
 
     /// Returns the node's problem if it has failed, and otherwise `None`.
@@ -60,7 +67,7 @@ pub(crate) async fn follow(node: Arc<ClusterNode>, state: watch::Sender<State>, 
             Some(fault) => State::Failed(fault),
             None => node.status().not_ready().map_or(State::Ready, State::NotReady),
         };
-        if *state.borrow() == State::Stopping {
+        if state.borrow().is_final() {
             return;
         }
         let pause = if seen == State::Ready {
@@ -76,14 +83,14 @@ pub(crate) async fn follow(node: Arc<ClusterNode>, state: watch::Sender<State>, 
 /// Changes the state, unless the node is stopping, which is final.
 pub(crate) fn advance(state: &watch::Sender<State>, next: State) {
     state.send_if_modified(|current| {
-        if *current == State::Stopping || *current == next {
+        if current.is_final() || *current == next {
             return false;
         }
         match &next {
             State::Ready => tracing::info!("ready"),
             State::NotReady(reason) => tracing::info!(reason, "not ready"),
             State::Failed(fault) => tracing::error!(%fault, "the node failed"),
-            State::Starting | State::Stopping => {}
+            State::Starting | State::Stopping | State::Restarting => {}
         }
         *current = next;
         true

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::server::Connected;
 use tonic_health::server::HealthReporter;
 
-use super::stop::Stop;
+use super::stop::{AfterStop, Stop};
 use crate::config::{JwtSection, ServerConfig};
 use crate::error::ServeError;
 use crate::grpc::{self, Dispatcher};
@@ -60,13 +60,15 @@ impl Running {
         Ok(Running { frontend, audit, node: node.clone(), dispatcher, streams_per_connection, stop })
     }
 
-    /// Serves connections until `shutdown` completes, and then stops the node. Calls `on_close` when it accepts no more connections.
+    /// Serves connections until `shutdown` completes or a restart is due, and then stops the node.
+    /// Calls `on_close` when it accepts no more connections.
     pub(crate) async fn serve<C>(
         self,
         connections: impl Stream<Item = io::Result<C>>,
         on_close: impl FnOnce(),
         shutdown: impl Future<Output = ()>,
-    ) where
+    ) -> AfterStop
+    where
         C: AsyncRead + AsyncWrite + Connected<ConnectInfo = RequestInfo> + Unpin + Send + 'static,
     {
         let mut closing = self.stop.listeners.subscribe();
@@ -77,10 +79,13 @@ impl Running {
         };
         let serving = grpc::serve(self.dispatcher, self.streams_per_connection, connections, closes);
         tokio::pin!(serving);
-        tokio::select! {
-            () = &mut serving => {}
-            () = shutdown => self.stop.run(&self.node, &self.frontend, serving).await,
-        }
+        let after = tokio::select! {
+            () = &mut serving => return AfterStop::Exit,
+            () = shutdown => AfterStop::Exit,
+            () = self.node.backstop().restart_due() => AfterStop::Restart,
+        };
+        self.stop.run(after, &self.node, &self.frontend, serving).await;
+        after
     }
 }
 

@@ -36,6 +36,15 @@ const LAST_HAND_OVER_BOUND: Duration = Duration::from_millis(300);
 /// effects.
 const FLUSH_BOUND: Duration = Duration::from_secs(10);
 
+/// What follows a node's stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AfterStop {
+    /// The process ends.
+    Exit,
+    /// The process starts again, since users' code was aborted in it.
+    Restart,
+}
+
 /// Signals that the node is stopping. All listeners and streams watch these signals.
 pub(crate) struct Stop {
     pub(crate) state: watch::Sender<State>,
@@ -55,13 +64,18 @@ impl Stop {
     /// Stops the node. `serving` is the gRPC server, which ends with its last connection.
     pub(crate) async fn run(
         &self,
+        after: AfterStop,
         node: &ClusterNode,
         frontend: &Frontend,
         mut serving: Pin<&mut impl Future<Output = ()>>,
     ) {
         tracing::info!("stopping: handing leadership over");
         let began = Instant::now();
-        readiness::advance(&self.state, State::Stopping);
+        let state = match after {
+            AfterStop::Exit => State::Stopping,
+            AfterStop::Restart => State::Restarting,
+        };
+        readiness::advance(&self.state, state);
         tokio::select! {
             () = node.hand_over(HAND_OVER_BOUND) => {}
             // The server has not been asked to stop yet, so it only ends if its listener has.

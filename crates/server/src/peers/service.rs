@@ -90,6 +90,9 @@ impl NodeService {
             Some(execute_request::Kind::Archiving(request)) => {
                 (execute_response::Kind::Archiving(node.archivers().describe_archiving(request)), 0)
             }
+            Some(execute_request::Kind::Incidents(list)) => {
+                (execute_response::Kind::Incidents(node.backstop().answer_exchange(list)), 0)
+            }
             Some(execute_request::Kind::Security(request)) => (
                 execute_response::Kind::Security(
                     Box::pin(node.security().peers().answer_security(request, deadline)).await?,

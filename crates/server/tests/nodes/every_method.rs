@@ -37,7 +37,7 @@ const FOR_NO_SINGLE_USER: &str = "Sql/List,\
     Cluster/GetMetrics,Cluster/Verify,Cluster/AddNode,Cluster/DrainNode,\
     Cluster/RemoveNode,Cluster/SplitShards,Cluster/GetPlan,\
     Cluster/PauseMoves,Cluster/ListEvents,Cluster/GetSettings,\
-    Cluster/ChangeSettings,Cluster/FinalizeUpgrade,Cluster/InitCluster,Cluster/Recover,\
+    Cluster/ChangeSettings,Cluster/FinalizeUpgrade,Cluster/InitCluster,Cluster/Recover,Cluster/LiftQuarantine,\
     History/RestoreUsers,Procedures/UploadLibrary,Procedures/ActivateLibrary,\
     Procedures/RollbackLibrary,Procedures/SetLibraryLimits,Procedures/ListLibraries,\
     Procedures/ListLibraryVersions,Procedures/GetLibrary,Procedures/DeleteLibrary,\

@@ -9,7 +9,7 @@ mod pattern;
 mod percentile;
 
 use std::borrow::Cow;
-use std::cell::RefCell;
+use std::cell::Cell;
 use std::collections::{BTreeSet, HashMap};
 
 use memchr::memmem;
@@ -218,11 +218,13 @@ pub(crate) fn real_as_text(real: f64) -> Result<String> {
 
 /// Runs `work` on this thread's connection to an empty database, which still has SQLite's original functions.
 fn plain<R>(work: impl FnOnce(&Connection) -> Result<R>) -> Result<R> {
-    thread_local!(static PLAIN: RefCell<Option<Connection>> = const { RefCell::new(None) });
-    PLAIN.with_borrow_mut(|plain| match plain {
-        Some(connection) => work(connection),
-        none => work(none.insert(Connection::open_in_memory()?)),
-    })
+    thread_local!(static PLAIN: Cell<Option<Connection>> = const { Cell::new(None) });
+
+    // It is taken out, so that work which is aborted leaves no broken connection behind.
+    let connection = PLAIN.take().map_or_else(Connection::open_in_memory, Ok)?;
+    let outcome = work(&connection);
+    PLAIN.set(Some(connection));
+    outcome
 }
 
 fn too_big() -> Error {

@@ -49,6 +49,7 @@ pub(crate) struct Budget<'a> {
 impl<'a> Budget<'a> {
     /// Starts a budget for work on the calling thread.
     pub(crate) fn new(limit: Duration, killed: &'a AtomicBool) -> Self {
+        cirrus_stack::start_time_limit(limit);
         let now = Instant::now();
         Budget {
             killed,
@@ -68,6 +69,7 @@ impl<'a> Budget<'a> {
 
     /// Starts the budget again with another limit. A request that was stopped remains stopped.
     pub(crate) fn restart(&self, limit: Duration) {
+        cirrus_stack::start_time_limit(limit);
         let now = Instant::now();
         self.began.set(now);
         self.limit.set(limit);

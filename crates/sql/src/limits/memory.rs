@@ -59,6 +59,11 @@ impl Drop for Allowance {
     }
 }
 
+/// Ends the allowances of a thread whose work was aborted.
+pub(crate) fn reset_after_abort() {
+    LIMIT.set(i64::MAX);
+}
+
 /// Memory outside SQLite that counts towards this thread's allowance, until this value is dropped.
 #[derive(Default)]
 pub(crate) struct Reserved(i64);
@@ -138,6 +143,7 @@ fn inner() -> &'static Inner {
 
 /// Whether SQLite may allocate this many more bytes.
 fn allows(bytes: c_int) -> bool {
+    cirrus_stack::safepoint();
     let (limit, count) = (LIMIT.get(), ALLOCATIONS.get().wrapping_add(1));
     ALLOCATIONS.set(count);
     let is_due = bytes >= CHECKED_BYTES || count.is_multiple_of(ALLOCATIONS_BETWEEN_CHECKS) || depth::is_exceeded();

@@ -5,6 +5,7 @@
 //! for exactly as long as it runs.
 
 use std::cell::{Cell, RefCell};
+use std::ptr;
 
 use bytes::Bytes;
 use cirrus_engine::{Transaction, View, Visit};
@@ -86,17 +87,38 @@ impl Reads for Nothing {
     }
 }
 
-scoped_tls_hkt::scoped_thread_local!(static RUNNING: for<'a> &'a Running<'a>);
+thread_local! {
+    /// Points to the [`Running`] of the innermost [`run`].
+    static RUNNING: Cell<*const ()> = const { Cell::new(ptr::null()) };
+}
+
+/// Restores the pointer when a run ends, also by a panic.
+struct Outer(*const ());
+
+impl Drop for Outer {
+    fn drop(&mut self) {
+        RUNNING.set(self.0);
+    }
+}
 
 /// Runs `work` on the large stack. Until it returns, SQLite's callbacks have access to the request.
 pub(crate) fn run<R>(running: &Running<'_>, work: impl FnOnce() -> R) -> R {
-    cirrus_stack::run(|| RUNNING.set(running, work))
+    let _outer = Outer(RUNNING.replace(ptr::from_ref(running).cast()));
+    cirrus_stack::run(work)
+}
+
+/// Ends the runs of a thread whose work was aborted.
+pub(crate) fn reset_after_abort() {
+    RUNNING.set(ptr::null());
 }
 
 /// Calls `question` with the request that is running on this thread. Returns `None` if there is none, for example while a connection is
 /// being closed.
+#[allow(unsafe_code)]
 pub(crate) fn ask<R>(question: impl FnOnce(&Running<'_>) -> R) -> Option<R> {
-    RUNNING.is_set().then(|| RUNNING.with(|running| question(running)))
+    // SAFETY: the pointer is only set while `run` borrows the request, and the type of `question` lets no reference escape.
+    let running = unsafe { RUNNING.get().cast::<Running<'_>>().as_ref() };
+    running.map(question)
 }
 
 /// Whether the request that is running on this thread must end.

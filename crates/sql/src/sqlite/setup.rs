@@ -6,7 +6,7 @@ use cirrus_proto::Failure;
 use rusqlite::{Connection, ffi};
 
 use crate::limits::memory;
-use crate::sqlite::vfs;
+use crate::sqlite::{running, vfs};
 
 /// Sets up SQLite. Must be called before anything else in the process uses SQLite; further calls do nothing. Fails with `INTERNAL` if
 /// SQLite was already used, or lacks the patches in `crates/sqlite/patches`.
@@ -15,6 +15,8 @@ pub fn initialize() -> Result<(), Failure> {
     let set_up = || {
         memory::install().map_err(|code| failed("bounding SQLite's memory", code))?;
         vfs::register().map_err(|code| failed("registering the file system of databases", code))?;
+        cirrus_stack::on_abort(memory::reset_after_abort);
+        cirrus_stack::on_abort(running::reset_after_abort);
         check_patches()
     };
     OUTCOME.get_or_init(set_up).clone()

@@ -284,6 +284,9 @@ impl Cluster for FakeNode {
     async fn init_cluster(&self, _: Request<v1::InitClusterRequest>) -> Answer<v1::InitClusterResponse> {
         unused()
     }
+    async fn lift_quarantine(&self, _: Request<v1::LiftQuarantineRequest>) -> Answer<v1::LiftQuarantineResponse> {
+        unused()
+    }
     async fn finalize_upgrade(&self, _: Request<v1::FinalizeUpgradeRequest>) -> Answer<v1::FinalizeUpgradeResponse> {
         unused()
     }

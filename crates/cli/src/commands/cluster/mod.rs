@@ -50,6 +50,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
         ClusterCommand::Events { limit } => events(global, limit).await,
         ClusterCommand::Pause => pause(global, false).await,
         ClusterCommand::Resume => pause(global, true).await,
+        ClusterCommand::Lift { incident } => lift(global, &incident).await,
         ClusterCommand::Settings { command } => settings::run(global, command).await,
         ClusterCommand::Verify(args) => verify::run(global, args).await,
     }
@@ -110,6 +111,20 @@ async fn pause(global: &Global, resume: bool) -> Outcome {
         Format::Table if resume => output::line("Replicas move again.")?,
         Format::Table => {
             output::line("No further move or split starts until `cirrus cluster resume`, even if a node dies.")?
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn lift(global: &Global, incident: &str) -> Outcome {
+    let unreachable = global.client().await?.admin().lift_quarantine(incident).await?.unreachable_node_ids;
+    match global.output {
+        Format::Json => output::json(&json!({ "lifted": incident, "unreachable_node_ids": unreachable }))?,
+        Format::Table => {
+            output::line(format!("Lifted incident {incident}."))?;
+            for node_id in unreachable {
+                output::line(format!("Node {node_id} does not answer. It lifts the incident when it is back."))?;
+            }
         }
     }
     Ok(ExitCode::SUCCESS)

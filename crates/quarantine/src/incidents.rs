@@ -1,0 +1,103 @@
+//! The incidents that a node knows, and what they block.
+
+use std::collections::BTreeSet;
+
+use cirrus_proto::internal::v1::{Fingerprints, Incident};
+
+/// Older incidents are forgotten.
+const INCIDENTS_MAX: usize = 256;
+/// After incidents for this many users, a caller is blocked for all users.
+const USERS_PER_CALLER_MAX: usize = 3;
+/// After incidents of this many end users, all are blocked who have signed up in the same way.
+const END_USERS_MAX: usize = 8;
+
+/// The newest incidents, oldest first.
+///
+/// Nodes need no quorum to agree on them: lists can be merged in any order, and any number of times, with the same result. That is why a
+/// lifted incident stays in the list.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Incidents {
+    sorted: Vec<Incident>,
+}
+
+impl Incidents {
+    /// Returns all, including the lifted ones.
+    pub fn all(&self) -> &[Incident] {
+        &self.sorted
+    }
+
+    /// Returns those that have not been lifted.
+    pub fn active(&self) -> impl Iterator<Item = &Incident> {
+        self.sorted.iter().filter(|incident| !incident.is_lifted)
+    }
+
+    /// Adds unknown incidents. One that is lifted in either list is lifted afterwards.
+    pub fn merge(&mut self, others: impl IntoIterator<Item = Incident>) {
+        for other in others {
+            match self.sorted.iter_mut().find(|known| known.id == other.id) {
+                Some(known) => known.is_lifted |= other.is_lifted,
+                None => self.sorted.push(other),
+            }
+        }
+
+        self.sorted.sort_by(|a, b| a.at_ms.cmp(&b.at_ms).then_with(|| a.id.cmp(&b.id)));
+        let excess = self.sorted.len().saturating_sub(INCIDENTS_MAX);
+        self.sorted.drain(..excess);
+    }
+
+    /// Lifts an incident, and those that the same request has caused on other nodes. Does nothing unless it is active.
+    pub fn lift(&mut self, id: &str) {
+        let Some(lifted) = self.active().find(|incident| incident.id == id).map(fingerprints) else { return };
+        for incident in &mut self.sorted {
+            incident.is_lifted |= blocks_directly(&fingerprints(incident), &lifted);
+        }
+    }
+
+    /// Returns an incident because of which work must be refused.
+    pub fn blocking(&self, work: &Fingerprints) -> Option<&Incident> {
+        if let Some(incident) = self.active().find(|incident| blocks_directly(&fingerprints(incident), work)) {
+            return Some(incident);
+        }
+
+        let of_caller = self.matching(|known| known.code == work.code && known.caller == work.caller);
+        if count_distinct(&of_caller, |known| known.user) >= USERS_PER_CALLER_MAX {
+            return of_caller.last().copied();
+        }
+
+        let end_users = work.end_users?;
+        let of_end_users = self.matching(|known| known.code == work.code && known.end_users == Some(end_users));
+        if count_distinct(&of_end_users, |known| known.caller) >= END_USERS_MAX {
+            return of_end_users.last().copied();
+        }
+        None
+    }
+
+    fn matching(&self, matches: impl Fn(Fingerprints) -> bool) -> Vec<&Incident> {
+        self.active().filter(|incident| matches(fingerprints(incident))).collect()
+    }
+}
+
+fn blocks_directly(known: &Fingerprints, work: &Fingerprints) -> bool {
+    let is_same_request = known.request.is_some() && known.request == work.request;
+    known.code == work.code && known.caller == work.caller && (known.user == work.user || is_same_request)
+}
+
+fn count_distinct(incidents: &[&Incident], field: impl Fn(Fingerprints) -> u64) -> usize {
+    let values: BTreeSet<u64> = incidents.iter().map(|incident| field(fingerprints(incident))).collect();
+    values.len()
+}
+
+fn fingerprints(incident: &Incident) -> Fingerprints {
+    incident.fingerprints.unwrap_or_default()
+}
+
+/// Tells an operator what has happened, and how to lift the quarantine.
+pub fn describe(incident: &Incident) -> String {
+    let Incident { id, node_id, code, cause, caller, user, .. } = incident;
+    let caller = if caller.is_empty() { String::new() } else { format!(" of caller \"{caller}\"") };
+    let user = if user.is_empty() { String::new() } else { format!(" for user \"{user}\"") };
+    format!(
+        "{code}{caller}{user} is quarantined, since it {cause} on node {node_id}. \
+         Report this as a bug in Cirrus. To let it run again: `cirrus cluster lift {id}`"
+    )
+}

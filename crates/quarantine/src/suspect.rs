@@ -1,0 +1,124 @@
+//! Says whose code is about to run.
+
+use cirrus_proto::internal::v1::{Caller, CallerKind, Fingerprints};
+use cirrus_proto::name::ProcedureName;
+use cirrus_proto::v1::{CallRequest, SqlStatement};
+use prost::Message as _;
+use sha2::{Digest as _, Sha256};
+
+/// Names in an incident are cut to this many bytes, before they are escaped.
+const NAME_BYTES_MAX: usize = 128;
+
+/// Work that runs users' code. It only borrows, and nothing is hashed unless there is an incident.
+#[derive(Clone, Copy, Debug)]
+pub struct Suspect<'a> {
+    /// What runs.
+    pub code: Code<'a>,
+    /// `None` for the cluster's own work, such as a timer.
+    pub caller: Option<&'a Caller>,
+    /// The owner of the data; empty if there is no single one.
+    pub user: &'a [u8],
+}
+
+/// The ways in which users' code gets to run.
+#[derive(Clone, Copy, Debug)]
+pub enum Code<'a> {
+    /// A client's call of a procedure.
+    Call(&'a CallRequest),
+    /// The name of the procedure that a timer, a message or a schedule calls.
+    Handler(&'a str),
+    /// A client's SQL. The statements are empty if they do not say all, as for an import or in a transaction.
+    Sql(&'a [SqlStatement]),
+    /// A script of Redis: its source, its digest, or its function's name.
+    Script(&'a [u8]),
+    /// The dbname of a database that is upgraded in the background.
+    Upgrade(&'a str),
+    /// The source of a library, or an encoded schema, that is being checked.
+    Definition(&'a [u8]),
+}
+
+impl<'a> Suspect<'a> {
+    /// Describes the check of a library or a schema.
+    pub fn definition(source: &'a [u8]) -> Suspect<'a> {
+        Suspect { code: Code::Definition(source), caller: None, user: b"" }
+    }
+
+    /// Returns hashes that are the same on all nodes, and for all tokens that reach the same data.
+    pub fn fingerprints(&self) -> Fingerprints {
+        let user = match self.code {
+            // A definition has no user, and most of Redis's keys have the same one. The source takes the user's place, so that other
+            // sources still run.
+            Code::Definition(source) | Code::Script(source) => source,
+            _ => self.user,
+        };
+        Fingerprints {
+            code: hash(&[self.code.name().as_bytes()]),
+            request: self.code.request_hash(),
+            user: hash(&[user]),
+            caller: self
+                .caller
+                .map_or(0, |caller| hash(&[&caller.kind.to_le_bytes()[..], &caller.name, &caller.only_user])),
+            end_users: self.caller.and_then(end_users_hash),
+        }
+    }
+}
+
+impl Code<'_> {
+    /// Names the kind of code. An incident only blocks code with the same name.
+    pub(crate) fn name(&self) -> String {
+        match self {
+            Code::Call(request) => format!("procedure {}", without_version(&request.procedure)),
+            Code::Handler(procedure) => format!("handler {}", without_version(procedure)),
+            Code::Sql(_) => "SQL".to_owned(),
+            Code::Script(_) => "a Redis script".to_owned(),
+            Code::Upgrade(dbname) => format!("the upgrade of {}", printable(dbname.as_bytes())),
+            Code::Definition(_) => "the check of a library or schema".to_owned(),
+        }
+    }
+
+    /// Hashes what the client has sent, without the keys and the database.
+    fn request_hash(&self) -> Option<u64> {
+        match self {
+            Code::Call(CallRequest { args, values, .. }) => {
+                let arguments = CallRequest { args: args.clone(), values: values.clone(), ..Default::default() };
+                Some(hash(&[arguments.encode_to_vec()]))
+            }
+            Code::Sql([]) | Code::Script(_) | Code::Handler(_) | Code::Upgrade(_) | Code::Definition(_) => None,
+            Code::Sql(statements) => {
+                let encoded: Vec<_> = statements.iter().map(SqlStatement::encode_to_vec).collect();
+                Some(hash(&encoded))
+            }
+        }
+    }
+}
+
+/// If a stranger can become such a caller by signing up, identifies all who have done so.
+fn end_users_hash(caller: &Caller) -> Option<u64> {
+    if caller.kind() == CallerKind::Jwt {
+        return Some(hash(&[b"jwt"]));
+    }
+    (!caller.only_user.is_empty()).then(|| hash(&[&b"account"[..], &caller.name[..]]))
+}
+
+fn without_version(procedure: &str) -> String {
+    match ProcedureName::parse(procedure) {
+        Ok(name) => format!("{}.{}", printable(name.library.as_bytes()), printable(name.function.as_bytes())),
+        // The call will fail for its name.
+        Err(_) => printable(procedure.as_bytes()),
+    }
+}
+
+/// Makes a name that a client has chosen safe for a terminal.
+pub(crate) fn printable(name: &[u8]) -> String {
+    name[..name.len().min(NAME_BYTES_MAX)].escape_ascii().to_string()
+}
+
+fn hash(parts: &[impl AsRef<[u8]>]) -> u64 {
+    let mut hasher = Sha256::new();
+    for part in parts {
+        hasher.update((part.as_ref().len() as u64).to_le_bytes());
+        hasher.update(part);
+    }
+    let digest = hasher.finalize();
+    u64::from_le_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
+}

@@ -1,0 +1,43 @@
+//! Starts the node again after users' code was aborted in it (docs/decisions/0090).
+//!
+//! The process replaces its own program. It keeps its id, so the node comes back with or without a process manager.
+
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use cirrus_machine::threads;
+use cirrus_quarantine::Quarantine;
+
+/// A node that has not stopped this long after an incident probably waits for a lock that the aborted code holds.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Makes sure that a restart follows each incident, even if the node's runtime hangs.
+pub(crate) fn force_after_timeout(quarantine: &Quarantine) {
+    quarantine.on_incident(|_| {
+        let forced = threads::spawn("restart", || {
+            threads::sleep(STOP_TIMEOUT);
+            restart_process()
+        });
+        if let Err(error) = forced {
+            eprintln!("cirrus: no thread can force the node's restart: {error}");
+        }
+    });
+}
+
+/// Runs the program again with the same arguments. Exits if that fails.
+pub(crate) fn restart_process() -> ! {
+    // If the file was replaced for an upgrade, only /proc still has this version. Otherwise its path keeps the name of the process.
+    let path = std::env::current_exe().ok().filter(|path| path.exists());
+    let mut command = Command::new(path.unwrap_or_else(|| PathBuf::from("/proc/self/exe")));
+
+    let mut arguments = std::env::args_os();
+    if let Some(name) = arguments.next() {
+        command.arg0(name);
+    }
+    let error = command.args(arguments).exec();
+
+    eprintln!("cirrus: the node cannot start itself again: {error}");
+    std::process::exit(1)
+}
