@@ -93,7 +93,8 @@ def redis(random):
         ["EXISTS", *["stream", "zset"] * width],
         ["XREAD", "STREAMS", *["stream"] * width, *[0] * width],
         ["XINFO", "STREAM", "stream", "FULL", "COUNT", 0],
-        ["LPUSH", "list", *["x"] * (8 * width)],
+        # More than 2^18 arguments would be a protocol error, which closes the connection.
+        ["LPUSH", "list", *["x"] * (5 * width)],
         ["ZREMRANGEBYRANK", "zset", 1, -2],
     ]
     commands += random.sample(heavy, 4)
