@@ -7,6 +7,7 @@ tests:
       - { series: 'cirrus_shard_has_leader{job="cirrus"}', values: 1x9 0x20 }
       - { series: 'cirrus_shard_missing_replicas{job="cirrus"}', values: 0x9 1x20 }
       - { series: 'cirrus_moves_paused{job="cirrus"}', values: 0x9 1x20 }
+      - { series: 'cirrus_quarantine_incidents{job="cirrus"}', values: 0x9 1x20 }
       - { series: 'cirrus_replica_lag_entries{job="cirrus"}', values: 900x9 20000x20 }
       - { series: 'cirrus_oldest_lock_seconds{job="cirrus"}', values: 1x9 40x20 }
       - { series: 'cirrus_disk_free_bytes{job="cirrus"}', values: 21x9 19x20 }
@@ -27,6 +28,7 @@ tests:
           - { labels: '{alertname="CirrusShardWithoutLeader"}', value: 1 }
           - { labels: '{alertname="CirrusReplicaMissing"}', value: 1 }
           - { labels: '{alertname="CirrusMovesPaused"}', value: 1 }
+          - { labels: '{alertname="CirrusCodeQuarantined"}', value: 1 }
           - { labels: '{alertname="CirrusReplicaBehind"}', value: 1 }
           - { labels: '{alertname="CirrusLockOld"}', value: 1 }
           - { labels: '{alertname="CirrusDiskFilling"}', value: 1 }

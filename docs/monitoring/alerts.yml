@@ -26,6 +26,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Moves are paused, so no dead node is replaced. Use `cirrus cluster resume`."
+      - alert: CirrusCodeQuarantined
+        expr: max by (job) (cirrus_quarantine_incidents) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Lua or SQL has crashed or stalled a node, and is refused. `cirrus status` shows whose it is."
       - alert: CirrusReplicaBehind
         expr: max by (job, shard) (cirrus_replica_lag_entries) > 10000
         for: 5m
