@@ -33,7 +33,7 @@ const REPEAT_EVERY: u64 = 100;
 
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total` is not among them: openraft already
 /// refuses the proposals of a deposed leader, so that its fence is only a second barrier.
-const RARE_PATHS: [(&str, &str); 36] = [
+const RARE_PATHS: [(&str, &str); 37] = [
     ("bank_transfers", "transfers in the bank"),
     ("bank_totals", "readings of the bank's total"),
     ("ambushes", "nodes that failed during a transaction"),
@@ -41,6 +41,7 @@ const RARE_PATHS: [(&str, &str); 36] = [
     ("sql_commits", "transactions that span requests"),
     ("sql_aborts", "such transactions that were aborted"),
     ("contention_rounds", "rounds in which overtaking was counted"),
+    (crate::host::RESTARTS_COUNTER, "restarts after code had crashed"),
     ("live_results", "results of live queries"),
     ("watched_changes", "changes that watchers saw"),
     ("cirrus_watcher_log_reads_total", "reads of the log for watchers that were behind"),

@@ -12,8 +12,9 @@ use std::time::Duration;
 use cirrus_machine::Machine;
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_proto::CATALOG_SHARD;
+use cirrus_quarantine::Incidents;
 use cirrus_security::ClusterKeys;
-use cirrus_server::{ServerConfig, SimulatedNode};
+use cirrus_server::{AfterStop, ServerConfig, SimulatedNode};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
@@ -32,6 +33,8 @@ use crate::time;
 pub(crate) const STEP: Duration = Duration::from_millis(2);
 pub(crate) const DATA_DIR: &str = "/data";
 pub(crate) const KEY_RING: &str = "/data/KEYRING";
+/// Counts the nodes that have stopped in order to restart.
+pub(crate) const RESTARTS_COUNTER: &str = "backstop_restarts";
 
 /// A running process.
 pub(crate) struct Process {
@@ -107,6 +110,8 @@ pub(crate) struct Settings {
     pub(crate) has_roles: bool,
     /// Whether writers of all kinds compete for busy databases.
     pub(crate) has_contention: bool,
+    /// Whether a client sends code that crashes its node.
+    pub(crate) has_poison: bool,
     /// Whether a majority of the nodes is lost at the end.
     pub(crate) ends_in_disaster: bool,
     /// Whether the run is a short one for transactions across shards, on machines that are never overloaded. If it has four nodes, an
@@ -138,6 +143,7 @@ impl Settings {
             encrypts: false,
             has_roles: false,
             has_contention: false,
+            has_poison: false,
             ends_in_disaster: false,
             is_bank_only: false,
             snapshot_log_entries: timing.snapshot_log_entries,
@@ -173,6 +179,7 @@ impl Settings {
             has_roles: dice.once_in(3),
             // Seven shares no factor with the numbers that choose splits and resizing, so all combinations occur.
             has_contention: seed % 7 == 4,
+            has_poison: seed % 5 == 2,
             ends_in_disaster: dice.once_in(3),
             is_bank_only: false,
         }
@@ -191,6 +198,7 @@ impl Settings {
             encrypts: dice.once_in(4),
             has_roles: dice.once_in(8),
             has_contention: false,
+            has_poison: false,
             ends_in_disaster: false,
             ..Settings::draw(seed)
         }
@@ -206,6 +214,8 @@ pub(crate) enum Started {
     Failed(String),
     /// The node was asked to stop, and has done so.
     Stopped,
+    /// The node has stopped itself after users' code has crashed. Its process must be replaced.
+    Restarting,
 }
 
 /// What an operator can do at a machine.
@@ -282,8 +292,20 @@ impl NodeHost {
             Started::Starting => Some("starts".to_owned()),
             Started::Failed(problem) => Some(format!("failed: {problem}")),
             Started::Stopped => Some("has stopped".to_owned()),
+            Started::Restarting => Some("restarts".to_owned()),
             Started::Runs(node) => process.look(|| node.status().not_ready()),
         }
+    }
+
+    /// Whether users' code has crashed in the running node, so that it is going to restart.
+    pub(crate) fn is_tainted(&self) -> bool {
+        let Started::Runs(node) = self.started() else { return false };
+        node.evaluators().quarantine().tainted().now_or_never().is_some()
+    }
+
+    fn incidents(&self) -> Option<Incidents> {
+        let Started::Runs(node) = self.started() else { return None };
+        Some(node.evaluators().quarantine().incidents())
     }
 
     /// Starts the node's process.
@@ -319,12 +341,17 @@ impl NodeHost {
                     check_votes(&server.node, &durable_terms);
                     *started.lock() = Started::Runs(server.node.clone());
                     tokio::task::spawn_local(stall_catalog(server.node.clone(), stall));
-                    server.serve(accepted, shutdown.notified()).await;
-                    Ok(())
+                    match server.serve(accepted, shutdown.notified()).await {
+                        AfterStop::Exit => Started::Stopped,
+                        AfterStop::Restart => {
+                            metrics::counter!(RESTARTS_COUNTER).increment(1);
+                            Started::Restarting
+                        }
+                    }
                 }
-                Err(error) => Err(error),
+                Err(error) => Started::Failed(error.to_string()),
             };
-            *started.lock() = ended.map_or_else(|error| Started::Failed(error.to_string()), |()| Started::Stopped);
+            *started.lock() = ended;
         });
         self.process = Some(process);
         Ok(())
@@ -390,6 +417,13 @@ impl NodeHost {
         config.storage.disk_reserve_mib = 64;
         config
     }
+}
+
+/// Returns the incidents, if all these nodes run and know the same ones.
+pub(crate) fn agreed_incidents<'a>(mut hosts: impl Iterator<Item = &'a NodeHost>) -> Option<Incidents> {
+    let first = hosts.next()?.incidents()?;
+    let all_agree = hosts.all(|host| host.incidents().as_ref() == Some(&first));
+    all_agree.then_some(first)
 }
 
 async fn stall_catalog(node: Arc<ClusterNode>, stall: Arc<Notify>) {

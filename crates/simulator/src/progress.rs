@@ -30,6 +30,10 @@ pub(crate) struct Progress {
     pub(crate) token: Mutex<Option<String>>,
     /// Whether a machine's clock was wrong at some time. The world sets this.
     pub(crate) had_wrong_clock: AtomicBool,
+    /// No more poison may be sent. The world sets this.
+    pub(crate) is_poison_forbidden: AtomicBool,
+    /// Whether a client waits for the answer to poison.
+    pub(crate) is_poison_under_way: AtomicBool,
     /// `None` if the operator is done.
     pub(crate) operator_waits_for: Mutex<Option<String>>,
 }

@@ -1,5 +1,6 @@
 //! The simulated world: lets the hosts run one after the other, and makes things go wrong as planned.
 
+mod backstop;
 mod injection;
 mod lasting_breakage;
 mod service;
@@ -212,6 +213,9 @@ impl World {
     /// Lets the cluster recover from the faults while the clients go on.
     fn recover(&mut self, seed: u64) -> Result<()> {
         self.run_until("the operator is done", PATIENCE, World::is_operator_done)?;
+        if self.settings.has_poison {
+            self.recover_from_poison()?;
+        }
         self.run_until("all nodes are ready", PATIENCE, World::are_all_ready)?;
         self.observer.line("all nodes are ready again");
         self.check_lasting_breakage(seed)?;
@@ -277,6 +281,10 @@ impl World {
             let id = self.nodes[index].id;
             let problem = match self.nodes[index].started() {
                 Started::Starting => continue,
+                Started::Restarting => {
+                    self.restart(id)?;
+                    continue;
+                }
                 Started::Failed(problem) => Some(problem),
                 Started::Stopped => Some("it stopped without being asked to".to_owned()),
                 Started::Runs(node) => {

@@ -97,3 +97,8 @@ fn between_distant_nodes_a_put_takes_one_round_trip_however_many_there_are() {
 fn no_waiter_is_overtaken_without_bound_or_holds_up_another_user() {
     holds("contention");
 }
+
+#[test]
+fn code_that_crashes_costs_one_restart_and_stays_quarantined_until_it_is_lifted() {
+    holds("backstop");
+}

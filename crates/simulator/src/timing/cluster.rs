@@ -18,6 +18,15 @@ use crate::time;
 
 /// The ids of the nodes, unless a scenario has more.
 pub(super) const NODES: [usize; 3] = [1, 2, 3];
+/// How long a node that restarts itself is off. That is longer than a stop takes, so nodes that stop together are also off together.
+const RESTART_TIME: Duration = Duration::from_secs(1);
+
+/// A node that has stopped itself, and has not been ready since.
+#[derive(Clone, Copy)]
+struct Restart {
+    id: usize,
+    starts_at: Duration,
+}
 
 /// The nodes, their network, and one host for all clients. Time passes only in the methods that wait.
 pub(super) struct Cluster {
@@ -25,6 +34,7 @@ pub(super) struct Cluster {
     observer: Observer,
     nodes: Vec<NodeHost>,
     paused: BTreeSet<usize>,
+    restart: Option<Restart>,
     clients: Process,
 }
 
@@ -38,6 +48,7 @@ impl Cluster {
             observer: observer.clone(),
             nodes: (1..=node_count).map(|id| NodeHost::new(id, seed, settings.clone())).collect(),
             paused: BTreeSet::new(),
+            restart: None,
             clients: Process::start()?,
         };
         cluster.nodes.iter().for_each(|host| host.disk.make_steady());
@@ -47,6 +58,10 @@ impl Cluster {
 
     fn ids(&self) -> std::ops::RangeInclusive<usize> {
         1..=self.nodes.len()
+    }
+
+    pub(super) fn hosts(&self) -> impl Iterator<Item = &NodeHost> {
+        self.nodes.iter()
     }
 
     pub(super) fn network(&self) -> &Network {
@@ -176,6 +191,25 @@ impl Cluster {
         Ok(())
     }
 
+    fn begin_restart(&mut self, id: usize) -> Result<()> {
+        if let Some(other) = self.restart {
+            bail!("nodes {} and {id} restart at the same time", other.id);
+        }
+        self.kill(id, false);
+        self.restart = Some(Restart { id, starts_at: time::now() + RESTART_TIME });
+        Ok(())
+    }
+
+    fn continue_restart(&mut self) -> Result<()> {
+        let Some(Restart { id, starts_at }) = self.restart else { return Ok(()) };
+        if self.not_ready(id).is_none() {
+            self.restart = None;
+        } else if self.nodes[id - 1].process.is_none() && time::now() >= starts_at {
+            self.switch_on(&[id])?;
+        }
+        Ok(())
+    }
+
     fn step(&mut self) -> Result<()> {
         let now = time::now() + STEP;
         for host in self.nodes.iter().filter(|host| !self.paused.contains(&host.id)) {
@@ -183,9 +217,11 @@ impl Cluster {
         }
         self.clients.run(now, false);
         time::set(now);
+        self.continue_restart()?;
         for id in self.ids() {
             match self.nodes[id - 1].started() {
                 Started::Stopped => self.kill(id, false),
+                Started::Restarting => self.begin_restart(id)?,
                 Started::Failed(problem) => bail!("node {id} cannot go on: {problem}"),
                 Started::Starting | Started::Runs(_) => {}
             }

@@ -3,6 +3,7 @@
 //! Real processes cannot show these, since their times depend on what else the machine is doing. Here, a disk operation and a message each
 //! take up to 20 ms, and computing takes no time.
 
+mod backstop;
 mod cluster;
 mod contention;
 pub(crate) mod cost;
@@ -75,6 +76,8 @@ pub(crate) enum Scenario {
     Distance,
     /// SQL transactions, calls, timers, messages and schedules compete for the same databases.
     Contention,
+    /// Users' code crashes in a call, a query, a script, a timer and a schedule.
+    Backstop,
 }
 
 /// Runs a scenario to its end.
@@ -100,6 +103,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::BrokenLinks => networks::broken_links(cluster),
             Scenario::Distance => networks::distance(cluster),
             Scenario::Contention => contention::run(cluster),
+            Scenario::Backstop => backstop::run(cluster),
         }
     });
     Outcome { violation: ended.err().map(|violation| format!("{violation:#}")), ..Outcome::default() }

@@ -14,6 +14,7 @@
 //! | `redis` | appends to lists in MULTI, and blocks a worker | that the history is strictly serializable, and the worker is woken |
 //! | `post` | sets timers and sends messages | that each takes effect once and in order, also in restores |
 //! | `contention` | lets writers compete for busy databases | that each takes effect once, and gets its turn when all is calm |
+//! | `poison` | sends code that crashes its node | that it fails, while all other checks span the restart |
 //! | `disaster` | destroys a majority, and recovers | that the survivors serve, and have the data |
 
 mod backups;
@@ -26,6 +27,7 @@ mod key_ring;
 mod ledger;
 mod live;
 mod memcached;
+pub(crate) mod poison;
 mod post;
 mod redis;
 mod roles;
@@ -106,6 +108,9 @@ impl Workloads {
         let mut contenders = None;
         if site.settings.has_contention {
             contenders = Some(Contenders::start(client, config, site).await?);
+        }
+        if site.settings.has_poison {
+            others.push(poison::start(client, site).await?);
         }
         let key_ring =
             site.settings.encrypts.then(|| spawn_local(key_ring::run(client.clone(), ledger.clone(), site.clone())));
