@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
+use nix::errno::Errno;
+use nix::libc;
 
 use super::TestCluster;
 use crate::wait::eventually;
@@ -43,11 +45,35 @@ pub(super) fn environment(data_dir: &Path) -> Result<[(&'static str, PathBuf); 3
     ])
 }
 
+fn find_thread(process_id: libc::pid_t, name: &str) -> Result<libc::pid_t> {
+    for entry in std::fs::read_dir(format!("/proc/{process_id}/task"))? {
+        let entry = entry?;
+        // Other threads may end while the list is read.
+        if std::fs::read_to_string(entry.path().join("comm")).is_ok_and(|found| found.trim_end() == name) {
+            return Ok(entry.file_name().to_string_lossy().parse()?);
+        }
+    }
+    bail!("process {process_id} has no thread {name}")
+}
+
 impl TestCluster {
     /// Begins or ends a fault.
     pub fn set_fault(&self, node_id: u64, fault: Fault, lasts: bool) -> Result<()> {
         let path = self.data_directory(node_id)?.with_extension(format!("{fault:?}"));
         Ok(if lasts { std::fs::write(path, "") } else { std::fs::remove_file(path) }?)
+    }
+
+    /// Sends SIGSEGV to a node's thread with this name. This needs no preloaded library.
+    #[allow(unsafe_code)]
+    pub fn crash_thread(&self, node_id: u64, name: &str) -> Result<()> {
+        let process = self.of(node_id)?.process.as_ref().with_context(|| format!("node {node_id} does not run"))?;
+        let process_id = libc::pid_t::try_from(process.id())?;
+        let thread_id = find_thread(process_id, name)?;
+
+        // SAFETY: this system call takes only numbers, and affects only the other process.
+        let status = unsafe { libc::syscall(libc::SYS_tgkill, process_id, thread_id, libc::SIGSEGV) };
+        Errno::result(status)?;
+        Ok(())
     }
 
     /// Kills the first node that is about to log this text, or to rename a file to a path with it.

@@ -1,5 +1,6 @@
 //! Libraries in Lua: uploads, calls, limits, schedules, timers and messages.
 
+mod a_call_that_crashes_is_quarantined;
 mod a_deployment_is_all_or_nothing;
 mod a_dry_run_writes_nothing;
 mod a_library_is_held_to_its_limits;
