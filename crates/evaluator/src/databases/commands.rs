@@ -95,6 +95,9 @@ pub(crate) struct SqlCommands {
 impl Leak for SqlCommands {
     fn leak(&mut self) {
         std::mem::forget(self.databases.take());
+        if let Some(meters) = &mut self.meters {
+            meters.forget_databases();
+        }
     }
 }
 

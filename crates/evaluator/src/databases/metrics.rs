@@ -197,6 +197,12 @@ impl SqlMeters {
         self.tell(databases.statistics());
     }
 
+    /// Stops counting the databases that were followed so far. New ones count from zero.
+    pub(crate) fn forget_databases(&mut self) {
+        self.tell(Statistics { open: 0, open_bytes: 0, ..self.told });
+        self.told = Statistics::default();
+    }
+
     fn tell(&mut self, now: Statistics) {
         let told = std::mem::replace(&mut self.told, now);
         self.opened.increment(now.opened - told.opened);
@@ -213,7 +219,7 @@ impl SqlMeters {
 /// The databases are dropped together with their metrics, so stop counting them as open.
 impl Drop for SqlMeters {
     fn drop(&mut self) {
-        self.tell(Statistics { open: 0, open_bytes: 0, ..self.told });
+        self.forget_databases();
     }
 }
 

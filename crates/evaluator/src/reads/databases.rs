@@ -51,6 +51,7 @@ impl Leak for Reader {
     fn leak(&mut self) {
         let fresh = Databases::new(*self.databases.limits()).expect("these limits have worked before");
         std::mem::forget(std::mem::replace(&mut self.databases, fresh));
+        self.meters.forget_databases();
     }
 }
 
