@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 
 use cirrus_proto::internal::v1::{Fingerprints, Incident};
 
+use crate::suspect::NO_CALLER;
+
 /// Older incidents are forgotten.
 const INCIDENTS_MAX: usize = 256;
-/// After incidents for this many users, a caller is blocked for all users.
-const USERS_PER_CALLER_MAX: usize = 3;
+/// After incidents for this many users or sources, a caller is blocked for all.
+const SUBJECTS_PER_CALLER_MAX: usize = 3;
 /// After incidents of this many end users, all are blocked who have signed up in the same way.
 const END_USERS_MAX: usize = 8;
 
@@ -60,7 +62,9 @@ impl Incidents {
         }
 
         let of_caller = self.matching(|known| known.code == work.code && known.caller == work.caller);
-        if count_distinct(&of_caller, |known| known.user) >= USERS_PER_CALLER_MAX {
+        // Timers and upgrades have no caller, and may belong to any end user.
+        let subjects_max = if work.caller == NO_CALLER { END_USERS_MAX } else { SUBJECTS_PER_CALLER_MAX };
+        if count_distinct(&of_caller, |known| known.subject) >= subjects_max {
             return of_caller.last().copied();
         }
 
@@ -79,7 +83,7 @@ impl Incidents {
 
 fn blocks_directly(known: &Fingerprints, work: &Fingerprints) -> bool {
     let is_same_request = known.request.is_some() && known.request == work.request;
-    known.code == work.code && known.caller == work.caller && (known.user == work.user || is_same_request)
+    known.code == work.code && known.caller == work.caller && (known.subject == work.subject || is_same_request)
 }
 
 fn count_distinct(incidents: &[&Incident], field: impl Fn(Fingerprints) -> u64) -> usize {

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | one | the same caller, for the same user or with the same request |
 //! | of one caller, for 3 users | that caller |
+//! | without a caller, as in timers, for 8 users | all users |
 //! | of 8 end users: subjects of JWTs, or one account's tokens for single users | all those end users |
 //!
 //! So one user's poisoned data costs the others little, and new keys or new identities cannot cause restarts without end.

@@ -8,6 +8,8 @@ use sha2::{Digest as _, Sha256};
 
 /// Names in an incident are cut to this many bytes, before they are escaped.
 const NAME_BYTES_MAX: usize = 128;
+/// The fingerprint of the cluster itself.
+pub(crate) const NO_CALLER: u64 = 0;
 
 /// Work that runs users' code. It only borrows, and nothing is hashed unless there is an incident.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +31,7 @@ pub enum Code<'a> {
     Handler(&'a str),
     /// A client's SQL. The statements are empty if they do not say all, as for an import or in a transaction.
     Sql(&'a [SqlStatement]),
-    /// A script of Redis: its source, its digest, or its function's name.
+    /// A script of Redis: its digest, or its function's name.
     Script(&'a [u8]),
     /// The dbname of a database that is upgraded in the background.
     Upgrade(&'a str),
@@ -45,7 +47,7 @@ impl<'a> Suspect<'a> {
 
     /// Returns hashes that are the same on all nodes, and for all tokens that reach the same data.
     pub fn fingerprints(&self) -> Fingerprints {
-        let user = match self.code {
+        let subject = match self.code {
             // A definition has no user, and most of Redis's keys have the same one. The source takes the user's place, so that other
             // sources still run.
             Code::Definition(source) | Code::Script(source) => source,
@@ -54,10 +56,10 @@ impl<'a> Suspect<'a> {
         Fingerprints {
             code: hash(&[self.code.name().as_bytes()]),
             request: self.code.request_hash(),
-            user: hash(&[user]),
+            subject: hash(&[subject]),
             caller: self
                 .caller
-                .map_or(0, |caller| hash(&[&caller.kind.to_le_bytes()[..], &caller.name, &caller.only_user])),
+                .map_or(NO_CALLER, |caller| hash(&[&caller.kind.to_le_bytes()[..], &caller.name, &caller.only_user])),
             end_users: self.caller.and_then(end_users_hash),
         }
     }

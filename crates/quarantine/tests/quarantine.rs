@@ -75,7 +75,9 @@ fn new_end_users_cause_no_incidents_without_end_and_do_not_block_their_account()
 #[test]
 fn a_corrected_source_can_be_uploaded() {
     let quarantine = Quarantine::new(settings());
-    crash(&quarantine, &Suspect::definition(b"bad"));
+    for source in ["bad", "worse", "worst"] {
+        crash(&quarantine, &Suspect::definition(source.as_bytes()));
+    }
     assert!(quarantine.check(&Suspect::definition(b"bad")).is_err());
     quarantine.check(&Suspect::definition(b"good")).unwrap();
 }
