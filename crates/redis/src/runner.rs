@@ -10,6 +10,7 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{RedisExecuteRequest, RedisExecuteResponse, RedisResult, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
 
+use crate::names::sha1_hex;
 use crate::time_limit::RequestClock;
 use crate::watches::MissingKeys;
 use crate::{Context, Cursors, Error, Kind, Reply, Result, Spec, request, table};
@@ -80,7 +81,7 @@ pub enum Pace {
 
 /// Surrounds each command that compiles or runs a script.
 pub trait ScriptSupervisor {
-    /// Calls `work` once, unless it refuses the script. `script` is its source, its digest, or its function's name.
+    /// Calls `work` once, unless it refuses the script. `script` is its digest, or its function's name.
     ///
     /// # Errors
     /// If `work` has not run to its end.
@@ -210,11 +211,14 @@ fn unit_time(limits: &Limits) -> Duration {
     Duration::from_millis(limits.call_cpu_ms).max(UNIT_TIME_MIN)
 }
 
-/// Returns the word that identifies a command's script: the first argument of EVAL or FCALL, or the last one of SCRIPT or FUNCTION.
-fn script_of<'w>(spec: &Spec, words: &'w [Bytes]) -> &'w [u8] {
-    let is_subcommand = spec.name.contains('|');
-    let word = if is_subcommand { words.last() } else { words.get(1) };
-    word.map_or(&[], |word| word)
+/// Identifies a command's script by its digest, however it is sent, or a function by its name. `None` if no code runs.
+fn script_id(spec: &Spec, words: &[Bytes]) -> Option<Vec<u8>> {
+    match spec.name {
+        "function|delete" | "function|flush" => None,
+        "eval" | "eval_ro" => Some(sha1_hex(words.get(1)?).into_bytes()),
+        "script|load" | "function|load" => Some(sha1_hex(words.last()?).into_bytes()),
+        _ => Some(words.get(1)?.to_ascii_lowercase()),
+    }
 }
 
 fn aborted(reply: &Reply, unit: &RedisUnit) -> RedisResult {
@@ -281,9 +285,13 @@ impl Unit<'_> {
                 self.clock.raise_limit(unit_time(cx.tx.limits()) + script_time);
                 let prefix = cx.prefix.clone();
                 let mut outcome = None;
-                self.supervisor.supervise(script_of(spec, words), &mut || {
+                let mut run = || {
                     outcome = Some(scripts.run(cx, self.scope.script_owner(), spec, words, &self.request.scripts));
-                })?;
+                };
+                match script_id(spec, words) {
+                    Some(script) => self.supervisor.supervise(&script, &mut run)?,
+                    None => run(),
+                }
                 let outcome = outcome.expect("a supervisor runs the script, or fails");
                 (cx.prefix, cx.resp3, cx.wait) = (prefix, self.unit.resp3, None);
                 outcome

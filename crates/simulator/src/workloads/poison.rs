@@ -15,6 +15,7 @@ pub(crate) const USER: &str = "mallory";
 pub(crate) const DBNAME: &str = "poison";
 pub(crate) const QUERY: &str = "SELECT 'poison'";
 pub(crate) const SCRIPT: &str = "return 666";
+const SCRIPT_SHA1: &str = "c349a436bd639369c62c971941fc5f7a80626ee6";
 const PROCEDURE_PREFIX: &str = "poison.crash";
 const LIBRARY: &str = include_str!("poison.lua");
 const PAUSE_MAX_MS: u64 = 25_000;
@@ -24,7 +25,7 @@ fn is_poison(suspect: &Suspect<'_>) -> bool {
         Code::Call(request) => request.procedure.starts_with(PROCEDURE_PREFIX),
         Code::Handler(procedure) => procedure.starts_with(PROCEDURE_PREFIX),
         Code::Sql(statements) => statements.iter().any(|statement| statement.sql == QUERY),
-        Code::Script(source) => source == SCRIPT.as_bytes(),
+        Code::Script(digest) => digest == SCRIPT_SHA1.as_bytes(),
         Code::Upgrade(_) | Code::Definition(_) => false,
     }
 }
