@@ -283,8 +283,15 @@ impl Run<'_> {
             may_read?;
         }
         if let Some(open) = kept.transaction.take() {
-            let (open, outcome) = open.run(&self.target, action.clone()).await?;
-            return self.conclude(kept, open, outcome).await;
+            return match open.run(&self.target, action.clone()).await {
+                Ok((open, outcome)) => self.conclude(kept, open, outcome).await,
+                // Nobody retries this, so the client must learn now that its transaction is gone.
+                Err(mut failure) if failure.advice() == Advice::FixRequest => {
+                    failure.message += "; the transaction is rolled back";
+                    Ok(respond(self.state.clone(), Some(failure)))
+                }
+                Err(failure) => Err(failure),
+            };
         }
         // Even a deferred BEGIN takes the lock. SQLite would take it at the first write, and fail if somebody has written since.
         let mut writes = matches!(self.kind, StatementKind::Modification | StatementKind::Vacuum)

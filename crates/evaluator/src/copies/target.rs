@@ -143,7 +143,7 @@ impl Target {
         })
     }
 
-    /// Runs work on another thread, at the caller's cost.
+    /// Runs work on another thread, at the caller's cost. If the work crashes, whatever it owns is leaked, so it must own no lock.
     pub(super) async fn blocking<R: Send + 'static>(
         &self,
         work: impl FnOnce(&Target) -> Result<R, Failure> + Send + 'static,

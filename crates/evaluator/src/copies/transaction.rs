@@ -62,11 +62,13 @@ impl SqlTransaction {
                 None => target.await_readable().await.map(|()| None)?,
             };
             let moved = beginning.clone();
-            let Some(mut transaction) = target.blocking(move |target| Self::open(target, lock, &moved, stores)).await?
-            else {
+            let Some(mut transaction) = target.blocking(move |target| Self::open(target, &moved, stores)).await? else {
+                // The upgrade needs the lock.
+                drop(lock);
                 stores = target.wait_for(large.upgrade_for_reader(target.shard.id(), &target.id)).await??;
                 continue;
             };
+            transaction.lock = lock;
             if let Some(failure) = transaction.failed_upgrade.clone().filter(|_| id.is_some()) {
                 target.send(Step::UpgradeFailure(failure.into()), &CommitId::default(), None).await?;
                 transaction.lock.take_if(|_| !beginning.repairs);
@@ -76,12 +78,7 @@ impl SqlTransaction {
     }
 
     /// Returns `None` if an upgrade must be stored first. Any other belongs to the transaction.
-    fn open(
-        target: &Target,
-        lock: Option<LocalLock>,
-        beginning: &Beginning,
-        stores: bool,
-    ) -> Result<Option<Self>, Failure> {
+    fn open(target: &Target, beginning: &Beginning, stores: bool) -> Result<Option<Self>, Failure> {
         let (mut copy, schema) = target.copy()?;
         if copy
             .stored()
@@ -99,7 +96,7 @@ impl SqlTransaction {
             schema.as_deref(),
             beginning.temporary.as_ref().map(|tables| tables.lock()).as_deref(),
         )?;
-        Ok(Some(SqlTransaction { copy: Box::new(copy), lock, failed_upgrade, began: Instant::now() }))
+        Ok(Some(SqlTransaction { copy: Box::new(copy), lock: None, failed_upgrade, began: Instant::now() }))
     }
 
     /// Returns until when the transaction may go on without another request. Ask again then, since it may get more time.
@@ -120,18 +117,22 @@ impl SqlTransaction {
         target: &Target,
         action: Action,
     ) -> Result<(Self, Result<SqlRunResponse, Failure>), Failure> {
+        // The lock stays here, so that it is released even if the statement is aborted.
+        let lock = self.lock.take();
+        let is_read_only = lock.is_none();
         let run = move |target: &Target| {
             self.copy.now_ms = self.copy.now_ms.max(target.shard.clock().now().now_ms);
-            let outcome = self.act(&action);
+            let outcome = self.act(&action, is_read_only);
             Ok((self, outcome))
         };
-        target.blocking(run).await
+        let (transaction, outcome) = target.blocking(run).await?;
+        Ok((SqlTransaction { lock, ..transaction }, outcome))
     }
 
-    fn act(&mut self, action: &Action) -> Result<SqlRunResponse, Failure> {
+    fn act(&mut self, action: &Action, is_read_only: bool) -> Result<SqlRunResponse, Failure> {
         match action {
             Action::Statement(message) => {
-                let result = self.copy.run(&statement(message, false)?, self.lock.is_none())?;
+                let result = self.copy.run(&statement(message, false)?, is_read_only)?;
                 Ok(SqlRunResponse { result: results(vec![result]).pop(), ..Default::default() })
             }
             Action::Describe(sql) => {
