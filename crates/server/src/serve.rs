@@ -108,7 +108,7 @@ pub async fn run(
     let address = config.advertise.clone().unwrap_or_else(|| grpc_address.to_string());
     let told_http_address = advertised_http(&config, &address, http_address);
     let node = ClusterNode::start(node_config(&config, machine, security, address.clone(), told_http_address)).await?;
-    restart::force_after_timeout(node.evaluators().quarantine());
+    restart::force_after_timeout(node.evaluators().quarantine(), stop.state.subscribe());
     background.spawn(readiness::follow(Arc::clone(&node), stop.state.clone(), stop.streams.clone()));
     let health = HealthReporter::new();
     background.spawn(readiness::report(stop.state.subscribe(), health.clone()));

@@ -258,7 +258,8 @@ impl Task for Gossip {
         stored?;
 
         let has_missed_some = peers.iter().any(|peer| peer.state == PeerState::Unreachable);
-        Ok(if has_missed_some { Next::After(EXCHANGE_BACKOFF) } else { Next::Period })
+        let is_urgent = backstop.quarantine.incidents().active().next().is_some();
+        Ok(if has_missed_some && is_urgent { Next::After(EXCHANGE_BACKOFF) } else { Next::Period })
     }
 
     async fn wait(&mut self, until: Instant) {

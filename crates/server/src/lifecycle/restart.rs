@@ -9,15 +9,22 @@ use std::time::Duration;
 
 use cirrus_machine::threads;
 use cirrus_quarantine::Quarantine;
+use tokio::sync::watch;
+
+use super::readiness::State;
 
 /// A node that has not stopped this long after an incident probably waits for a lock that the aborted code holds.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Makes sure that a restart follows each incident, even if the node's runtime hangs.
-pub(crate) fn force_after_timeout(quarantine: &Quarantine) {
-    quarantine.on_incident(|_| {
-        let forced = threads::spawn("restart", || {
+/// Makes sure that a restart follows each incident, even if the node's runtime hangs. A node that was told to stop exits instead.
+pub(crate) fn force_after_timeout(quarantine: &Quarantine, state: watch::Receiver<State>) {
+    quarantine.on_incident(move |_| {
+        let state = state.clone();
+        let forced = threads::spawn("restart", move || {
             threads::sleep(STOP_TIMEOUT);
+            if *state.borrow() == State::Stopping {
+                std::process::exit(1);
+            }
             restart_process()
         });
         if let Err(error) = forced {
