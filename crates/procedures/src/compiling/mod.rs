@@ -1,4 +1,4 @@
-//! Compiles users' sources, in time and memory proportional to a source's length.
+//! Compiles users' sources, and keeps the compiler's time and memory in proportion to their length where it can.
 //!
 //! Luau's compiler cannot be interrupted, and a short source can keep it busy for seconds or fill the node's memory in three ways:
 //! - At optimisation level 2 it inlines functions, five levels deep. Cirrus never requests that level for users' sources, but a source can:
@@ -6,6 +6,8 @@
 //! - From level 1 on it joins constants (`"a" .. "b"`) during compilation, into strings of up to 4 KiB. A source with more than
 //!   [`JOINS_MAX`] joins is compiled at level 0, so that the strings are joined at run time, within a call's limits.
 //! - From level 1 on it also hashes a constant string again at each use. Beyond [`HASHED_BYTES_MAX`], a source is compiled at level 0, too.
+//!
+//! Names that were chosen to collide in the compiler's hash tables still take quadratic time. The watchdog of `cirrus-stack` ends that.
 //!
 //! ```text
 //! source ─► shape.rs ─► Luau's compiler, on the large stack ─► chunk.rs ─► safepoints.rs ─► bytecode
