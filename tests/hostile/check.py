@@ -120,6 +120,8 @@ def run_rounds(arguments, attacker):
                 tally.answers.update(running_attack.result())
             except (OSError, http.client.HTTPException) as error:
                 sys.exit(f"FAILED: the node stopped serving during {kind} with seed {seed}: {error!r}")
+            if tally.answers["QUARANTINED"]:
+                sys.exit(f"FAILED: {kind} with seed {seed} has crashed or stalled, so the node restarts")
             if wait_s > tally.worst_wait_s:
                 tally.worst_wait_s = wait_s
                 tally.worst_seed = seed

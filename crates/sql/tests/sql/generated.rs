@@ -146,3 +146,17 @@ fn compiling_a_flattened_expression_is_stopped() {
         assert!(cpu_time() - began < Duration::from_secs(3), "{template}");
     }
 }
+
+/// SQLite compares each term with each column, and allocates nothing meanwhile.
+#[test]
+fn matching_many_similar_terms_is_stopped() {
+    let cpu_time = || Duration::from(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap());
+    let terms = |last: u8| vec![format!("1 IN ({}{last})", "~~~~~~~~1,".repeat(32)); 990].join(",");
+    let mut chain = chain(Link::TableExpression, 1, "x", "@");
+    chain.statement = format!("SELECT {} ORDER BY {}", terms(2), terms(3));
+
+    let began = cpu_time();
+    let failure = run(&mut Shard::with_limits(SqlLimits { cpu_ms: 500, ..AMPLE }), &chain).unwrap_err();
+    assert!(matches!(failure.reason, Reason::SqlTimeout | Reason::SqlMemory), "{failure}");
+    assert!(cpu_time() - began < Duration::from_secs(2));
+}
