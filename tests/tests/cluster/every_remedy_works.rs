@@ -13,11 +13,12 @@ use super::a_node_starts_only_on_its_own_data::copy;
 use super::operators_see_what_is_wrong::wait_for_warning;
 
 /// How each row of the page's table begins, and its test.
-const REMEDIES: [(&str, &str); 19] = [
+const REMEDIES: [(&str, &str); 20] = [
     ("A node dies", "writes_resume_and_nothing_acknowledged_is_lost"),
     ("Two of three nodes are down", "one_survivor_of_three_serves_stale_reads_only"),
     ("All nodes are killed", "killing_all_nodes_at_once_loses_nothing_acknowledged"),
     ("A node hangs", "a_disk_that_hangs_is_replaced"),
+    ("Lua or SQL crashes", "until_an_operator_lifts_it"),
     ("A node's clock is wrong", "a_wrong_clock_is_set"),
     ("A disk is nearly full", "freeing_space_needs_no_restart"),
     ("A disk fails", "a_node_whose_disk_failed_is_restarted"),
