@@ -197,26 +197,36 @@ async fn database(client: &Client, info: SqlDatabaseInfo) -> Result<Option<Line>
     }
 }
 
+async fn last_migration(client: &Client, database: &SqlDatabase) -> Result<u64, ClientError> {
+    let refusal = match client.admin().describe_database(database.clone()).await {
+        Ok(description) => return Ok(description.info.unwrap_or_default().migration),
+        Err(error) if error.reason() == Some(Reason::Quarantined) => error,
+        Err(error) => return Err(error),
+    };
+
+    // A list opens no database, so it also works in quarantine. But older nodes cannot list a single user.
+    let SqlDatabase { dbfile, user, dbname } = database.clone();
+    let request = SqlListRequest { dbfile: Some(dbfile), user, dbname: Some(dbname), ..Default::default() };
+    let listed = client.admin().list_databases(request).await?.databases;
+    let info = listed.iter().find(|info| info.database.as_ref() == Some(database));
+    info.map(|info| info.migration).ok_or(refusal)
+}
+
 /// Returns a database's file, and the number of the last migration that this file has had. `earlier` is that number at an earlier time.
 pub(super) async fn file_and_migration(
     client: &Client,
     database: &SqlDatabase,
     earlier: Option<u64>,
 ) -> Result<(Bytes, u64), ClientError> {
-    let last_migration = || async {
-        Ok::<_, ClientError>(
-            client.admin().describe_database(database.clone()).await?.info.unwrap_or_default().migration,
-        )
-    };
     let mut migration = match earlier {
         Some(migration) => migration,
-        None => last_migration().await?,
+        None => last_migration(client, database).await?,
     };
     loop {
         let request = SqlExportRequest { database: Some(database.clone()), ..Default::default() };
         let file = client.admin().export_database(request).await?;
         // If the database was upgraded meanwhile, the number may not belong to the file, and an import would repeat a migration.
-        let now = last_migration().await?;
+        let now = last_migration(client, database).await?;
         if std::mem::replace(&mut migration, now) == now {
             return Ok((file, migration));
         }
