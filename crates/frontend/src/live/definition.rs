@@ -7,6 +7,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Caller, Command, Query, ReadSet, command, query};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{CallRequest, LiveQuery, ReadConsistency, live_query};
+use cirrus_quarantine::{Code, Suspect};
 use prost::Message as _;
 
 use crate::shards::Shards;
@@ -62,6 +63,16 @@ impl Definition {
     /// Names the rights that a subscriber needs.
     pub(super) fn needs(&self, check: Check<'_>) -> Result<(), Failure> {
         needs::of_query(&self.query, check)
+    }
+
+    /// Describes a run in a caller's name, for the quarantine.
+    pub(super) fn suspect<'a>(&'a self, caller: &'a Caller) -> Suspect<'a> {
+        let code = match &self.query.kind {
+            Some(query::Kind::Call(request)) => Code::Call(request),
+            Some(query::Kind::SqlQuery(request)) => Code::Sql(&request.statements),
+            _ => unreachable!("a live query is a call or SQL"),
+        };
+        Suspect { code, caller: Some(caller), user: self.user() }
     }
 
     pub(super) fn call(&self) -> Option<&CallRequest> {

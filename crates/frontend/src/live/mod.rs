@@ -60,10 +60,12 @@ struct Services {
 }
 
 impl Services {
-    /// Checks again, without an entry in the audit log, that a subscriber has the right to its query.
+    /// Checks again, without an entry in the audit log, that a subscriber has the right to its query. One who is quarantined has not, so no run
+    /// that others share is made in its name.
     fn check_right(&self, definition: &Definition, caller: &Caller) -> Result<(), Failure> {
         let rights = self.authorizer.rights();
-        rights.check_quietly(&rights.policy(), caller, |check| definition.needs(check))
+        rights.check_quietly(&rights.policy(), caller, |check| definition.needs(check))?;
+        self.shards.evaluators().quarantine().check(&definition.suspect(caller))
     }
 
     fn idle_interval(&self) -> Duration {
