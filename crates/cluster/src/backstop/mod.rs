@@ -32,8 +32,8 @@ use crate::view::ClusterView;
 /// How long the thread of aborted code waits for the disk and the other nodes. It may be the one that sends heartbeats.
 const ALARM_TIMEOUT: Duration = Duration::from_millis(300);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause after an exchange that has not reached all nodes.
-const EXCHANGE_BACKOFF: Duration = Duration::from_millis(500);
+/// The pause between exchanges while an incident is in force. A node that is new, or has lost its file, does not know that it should ask.
+const ACTIVE_EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
 /// A node restarts after this time even if it has not had its turn, since its memory cannot be trusted.
 const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Nodes that claim the turn at the same time all give way, each for a random time.
@@ -254,12 +254,11 @@ impl Task for Gossip {
         self.changes.wait_for(|incidents| !incidents.all().is_empty()).await.map_err(Failure::internal)?;
 
         let backstop = &self.backstop;
-        let (stored, peers) = join(backstop.store(), backstop.exchange(&backstop.peers)).await;
+        let (stored, _) = join(backstop.store(), backstop.exchange(&backstop.peers)).await;
         stored?;
 
-        let has_missed_some = peers.iter().any(|peer| peer.state == PeerState::Unreachable);
         let is_urgent = backstop.quarantine.incidents().active().next().is_some();
-        Ok(if has_missed_some && is_urgent { Next::After(EXCHANGE_BACKOFF) } else { Next::Period })
+        Ok(if is_urgent { Next::After(ACTIVE_EXCHANGE_INTERVAL) } else { Next::Period })
     }
 
     async fn wait(&mut self, until: Instant) {
