@@ -81,6 +81,8 @@ impl Code<'_> {
     /// Hashes what the client has sent, without the keys and the database.
     fn request_hash(&self) -> Option<u64> {
         match self {
+            // Without arguments, only the user's data can have caused a crash that other users do not have.
+            Code::Call(request) if request.args.is_empty() && request.values.is_empty() => None,
             Code::Call(CallRequest { args, values, .. }) => {
                 let arguments = CallRequest { args: args.clone(), values: values.clone(), ..Default::default() };
                 Some(hash(&[arguments.encode_to_vec()]))

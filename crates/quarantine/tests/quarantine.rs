@@ -51,6 +51,16 @@ fn an_incident_blocks_its_request_and_its_user_but_nobody_else() {
 }
 
 #[test]
+fn a_procedure_without_arguments_goes_on_for_other_users() {
+    let quarantine = Quarantine::new(settings());
+    let request = CallRequest { procedure: "l.f".into(), ..Default::default() };
+    let eve = Suspect { code: Code::Call(&request), caller: Some(&account("shop")), user: b"eve" };
+    crash(&quarantine, &eve);
+    assert!(quarantine.check(&eve).is_err());
+    quarantine.check(&Suspect { user: b"ada", ..eve }).unwrap();
+}
+
+#[test]
 fn new_keys_cause_no_incidents_without_end() {
     let quarantine = Quarantine::new(settings());
     let shop = account("shop");
