@@ -97,8 +97,13 @@ impl Connections {
         let accepting = async move {
             let mut open = JoinSet::new();
             loop {
+                // While the server is behind, new connections wait in the kernel. They would otherwise displace those that it has not read.
+                let next = async {
+                    drop(clients.reserve().await);
+                    self.next().await
+                };
                 let connection = tokio::select! {
-                    (connection, _) = self.next() => connection,
+                    (connection, _) = next => connection,
                     Some(_) = open.join_next() => continue,
                 };
                 let (clients, links, tls) = (clients.clone(), links.clone(), tls.clone());
