@@ -7,6 +7,7 @@ use cirrus_proto::internal::v1::{LogId, NodeIdentity};
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{InspectedLog, LoggedReplica, NodeLog, ShardState, SharedResources, StorageConfig, StorageError};
 
+use crate::backstop::QuarantineFile;
 use crate::identity;
 
 const REFILL: &str = "If the other nodes have a majority, move the directory aside, and start the node with --join: they fill it again. \
@@ -15,7 +16,7 @@ const REFILL: &str = "If the other nodes have a majority, move the directory asi
 /// The result for one part of a directory.
 #[derive(Debug)]
 pub struct Finding {
-    /// "identity", "log" or "shard N".
+    /// "identity", "log", "quarantine" or "shard N".
     pub part: String,
     /// What the part holds, or what is wrong with it.
     pub outcome: Result<String, String>,
@@ -54,6 +55,12 @@ pub fn examine(directory: &Path, mut found: impl FnMut(Finding)) -> Result<Strin
     found(Finding { part: "identity".to_owned(), outcome: identity.map(|identity| describe_identity(&identity)) });
     found(Finding { part: "log".to_owned(), outcome: of_log });
 
+    let quarantine = QuarantineFile::examine(&SystemDisk, directory);
+    let is_quarantine_damaged = matches!(quarantine, Some(Err(_)));
+    if let Some(outcome) = quarantine {
+        found(Finding { part: "quarantine".to_owned(), outcome });
+    }
+
     let resources = SharedResources::new(StorageConfig { block_cache_bytes: 32 << 20, ..StorageConfig::default() })
         .map_err(Failure::internal)?;
     let mut damaged = Vec::new();
@@ -65,6 +72,9 @@ pub fn examine(directory: &Path, mut found: impl FnMut(Finding)) -> Result<Strin
     }
     Ok(match (can_start, &damaged[..]) {
         (false, _) => format!("The node cannot start on this directory. {REFILL}"),
+        (true, []) if is_quarantine_damaged => {
+            "The node can be started. It then knows only the incidents of which other nodes tell it.".to_owned()
+        }
         (true, []) => "Nothing is wrong. The node can be started.".to_owned(),
         (true, _) => format!(
             "Move what is left of {} out of the data directory, and start the node. It rebuilds each of these shards from its log, or gets it from the \

@@ -34,6 +34,16 @@ impl QuarantineFile {
         QuarantineFile { disk, path, quarantine, stored }
     }
 
+    /// Says what a stopped node's file holds, or what is wrong with it. Returns `None` if there is no file.
+    pub(crate) fn examine(disk: &dyn Disk, data_dir: &Path) -> Option<Result<String, String>> {
+        let path = data_dir.join(FILE_NAME);
+        disk.exists(&path).then(|| {
+            let list = read(disk, &path).map_err(|failure| failure.message)?;
+            let active = list.incidents.iter().filter(|incident| !incident.is_lifted).count();
+            Ok(format!("incidents in force: {active}"))
+        })
+    }
+
     /// Makes the current incidents durable. Blocks the calling thread.
     pub(super) fn store(&self) -> Result<(), Failure> {
         let mut stored = self.stored.lock();
