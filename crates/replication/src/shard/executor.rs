@@ -114,7 +114,8 @@ impl Executor {
                     Message::Event(event) => scheduler.handle(*event),
                     Message::Stop => {
                         let failure = Failure::new(Reason::ShuttingDown, "the node is stopping");
-                        return scheduler.reject_all(&failure);
+                        scheduler.reject_all(&failure);
+                        return self.close_inbox(&failure);
                     }
                 }
                 next = self.inbox.poll();
@@ -185,13 +186,18 @@ impl Executor {
     /// Fails all waiting commands. They had no effect, so another leader, or this one after its restart, can run them.
     fn abort(&mut self, EvaluationError { failure, scheduler }: EvaluationError) {
         tracing::error!(shard = self.shard_id, %failure, "cannot lead any more");
-        self.inbox.close();
         if let Some(mut scheduler) = scheduler {
             scheduler.reject_all(&not_leader(self.shard_id));
         }
+        self.close_inbox(&not_leader(self.shard_id));
+    }
+
+    /// Answers the commands that have not reached the scheduler. If they were only dropped, their outcome would count as unknown.
+    fn close_inbox(&mut self, failure: &Failure) {
+        self.inbox.close();
         while let Some(message) = self.inbox.poll() {
             if let Message::Command(envelope) = message {
-                envelope.answer(Err(not_leader(self.shard_id)));
+                envelope.answer(Err(failure.clone()));
             }
         }
     }
