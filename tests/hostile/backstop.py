@@ -17,8 +17,8 @@ REPETITIONS = 24
 WARM_UP_CALLS = 200
 # Stands in the place of a bug, for a request that does no harm.
 HARMLESS = "none"
-# What a node may say while it restarts, without having run the request.
-NOT_SERVING = ("NOT_READY", "SHUTTING_DOWN")
+# What a node may say while it restarts, or while the user pays for the stall, without having run the request.
+NOT_SERVING = ("NOT_READY", "SHUTTING_DOWN", "SHARE_EXCEEDED")
 
 TRIGGER = "if bug == 'fault' then planted_fault() elseif bug == 'loop' then planted_loop() end"
 LIBRARY = f"""
