@@ -131,10 +131,13 @@ fn generated_sql_runs_or_meets_a_limit() {
     });
 }
 
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap().into()
+}
+
 /// Flattening these takes a moment. Generating their code and choosing their index took many seconds, without a look at the clock.
 #[test]
 fn compiling_a_flattened_expression_is_stopped() {
-    let cpu_time = || Duration::from(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap());
     for template in ["~@", "@ COLLATE rtrim"] {
         let mut chain = chain(Link::TableExpression, 45, &nested(template, 900, "x"), "@");
         chain.ddl += "; CREATE INDEX on_expression ON t0(~~x)";
@@ -150,7 +153,6 @@ fn compiling_a_flattened_expression_is_stopped() {
 /// SQLite compares each term with each column, and allocates nothing meanwhile.
 #[test]
 fn matching_many_similar_terms_is_stopped() {
-    let cpu_time = || Duration::from(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap());
     let terms = |last: u8| vec![format!("1 IN ({}{last})", "~~~~~~~~1,".repeat(32)); 990].join(",");
     let mut chain = chain(Link::TableExpression, 1, "x", "@");
     chain.statement = format!("SELECT {} ORDER BY {}", terms(2), terms(3));
