@@ -230,16 +230,18 @@ impl Runtime {
         let memory_bytes = machine.taken_bytes();
         (self.cpu, self.memory_bytes) = (cpu, memory_bytes);
         let was_killed = self.control.killed().load(Ordering::Relaxed);
+        // Asked once. If its patience ended between two readings of the clock, a quick call would time out instead of moving.
+        let is_exhausted = budget.is_exhausted();
         // If a call was stopped because other tasks must not wait for it or for the disk, or if its run is discarded, it will run again and
         // log the same lines, so do not write them now.
-        let moves = invocation.patience.is_some() && (budget.is_exhausted() || access.fault.is_some());
+        let moves = invocation.patience.is_some() && (is_exhausted || access.fault.is_some());
         if moves && !was_killed {
             access.transaction.scheduling().request_own_thread();
         }
         if was_killed || !(moves || access.transaction.is_discarded()) {
             access.log.release();
         }
-        if budget.is_exhausted() {
+        if is_exhausted {
             return Err(call_timeout(&library.name, function, Duration::from_millis(limits.call_cpu_ms)));
         }
         if let Some(fault) = access.fault {
