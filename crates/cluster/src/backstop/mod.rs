@@ -115,11 +115,13 @@ impl Backstop {
 
     fn spread_on_own_runtime(&self) -> Result<(), Failure> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::internal)?;
-        runtime.block_on(async {
-            let peers = self.peers.with_own_connections();
-            let (stored, _) = join(self.store(), self.exchange(&peers)).await;
-            stored
-        })
+        runtime.block_on(async { self.store_and_spread(&self.peers.with_own_connections()).await })
+    }
+
+    /// Does both at once, so that a slow disk delays no warning. Only the disk can make it fail, since exchanges are repeated anyway.
+    async fn store_and_spread(&self, peers: &PeerClient) -> Result<(), Failure> {
+        let (stored, _) = join(self.store(), self.exchange(peers)).await;
+        stored
     }
 
     async fn store(&self) -> Result<(), Failure> {
@@ -254,8 +256,7 @@ impl Task for Gossip {
         self.changes.wait_for(|incidents| !incidents.all().is_empty()).await.map_err(Failure::internal)?;
 
         let backstop = &self.backstop;
-        let (stored, _) = join(backstop.store(), backstop.exchange(&backstop.peers)).await;
-        stored?;
+        backstop.store_and_spread(&backstop.peers).await?;
 
         let is_urgent = backstop.quarantine.incidents().active().next().is_some();
         Ok(if is_urgent { Next::After(ACTIVE_EXCHANGE_INTERVAL) } else { Next::Period })
