@@ -69,8 +69,7 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
         keys: keys.clone(),
     };
     let clock = config.machine.clock.clone();
-    let now_ms = Box::new(move || clock.now_ms());
-    let quarantine = Arc::new(Quarantine::new(QuarantineSettings { node_id: config.node_id, encrypts, now_ms }));
+    let quarantine = Arc::new(Quarantine::new(QuarantineSettings { node_id: config.node_id, encrypts, clock }));
     let evaluators = Arc::new(Evaluators::new(
         EvaluatorSettings {
             fair_shares: config.security.fair_shares,

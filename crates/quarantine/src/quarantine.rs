@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use cirrus_machine::SystemClock;
 use cirrus_proto::internal::v1::{CallerKind, Incident};
 use cirrus_proto::{Failure, Reason};
 use cirrus_stack::Cause;
@@ -37,8 +38,8 @@ pub struct QuarantineSettings {
     pub node_id: u64,
     /// Whether users can be erased. Incidents then do not name them.
     pub encrypts: bool,
-    /// Returns the time, in Unix milliseconds.
-    pub now_ms: Box<dyn Fn() -> u64 + Send + Sync>,
+    /// Dates the incidents.
+    pub clock: SystemClock,
 }
 
 /// One node's view of the quarantine.
@@ -157,7 +158,7 @@ impl Quarantine {
         Incident {
             id: format!("{:016x}", rand::random::<u64>()),
             node_id: self.settings.node_id,
-            at_ms: (self.settings.now_ms)().max(latest_ms + 1),
+            at_ms: self.settings.clock.now_ms().max(latest_ms + 1),
             code: suspect.code.name(),
             cause: cause.to_string(),
             caller: caller.map(|caller| printable(&caller.name)).unwrap_or_default(),

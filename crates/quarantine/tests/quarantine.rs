@@ -1,6 +1,7 @@
 //! What an incident blocks, and how nodes come to agree on incidents.
 #![allow(clippy::unwrap_used)]
 
+use cirrus_machine::SystemClock;
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::{Caller, CallerKind, Incident};
 use cirrus_proto::v1::CallRequest;
@@ -8,7 +9,7 @@ use cirrus_quarantine::{Code, Incidents, Quarantine, QuarantineSettings, Suspect
 use proptest::prelude::*;
 
 fn settings() -> QuarantineSettings {
-    QuarantineSettings { node_id: 1, encrypts: false, now_ms: Box::new(|| 0) }
+    QuarantineSettings { node_id: 1, encrypts: false, clock: SystemClock::new(|| 0) }
 }
 
 /// Returns the incident's id.
