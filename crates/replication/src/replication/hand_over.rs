@@ -16,8 +16,8 @@ use crate::transport::links::Links;
 
 /// Time limit for a voter to become leader. A healthy voter needs only a few milliseconds.
 const TRANSFER_BOUND: Duration = Duration::from_millis(500);
-/// The pause before checking a lagging voter again.
-const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
+/// The pause after each attempt. An attempt can end at once: if no voter has caught up, or if only the pings name the next leader so far.
+const ATTEMPT_PAUSE: Duration = Duration::from_millis(20);
 
 /// Passes the leadership of a stopping node's shards to other nodes.
 pub(super) struct HandOver<'a> {
@@ -71,20 +71,17 @@ impl<'a> HandOver<'a> {
             let target = reached.min_by_key(|target| {
                 (unfit.contains(target), links.cut_off_from(*target).len(), Some(*target) != preferred)
             });
-            let taken_over = async {
-                match target.filter(|_| shard.believes_to_lead()) {
-                    Some(target) => shard.transfer_leader(target, TRANSFER_BOUND).await,
-                    // No reachable voter has caught up yet, or an election is running.
-                    None => {
-                        tokio::time::sleep(CATCH_UP_PAUSE).await;
-                        Ok(())
-                    }
+            let attempt = async {
+                // Without a target, no reachable voter has caught up yet, or an election is running.
+                if let Some(target) = target.filter(|_| shard.believes_to_lead())
+                    && let Err(failure) = shard.transfer_leader(target, TRANSFER_BOUND).await
+                {
+                    tracing::warn!(shard = shard.id(), %failure, "leadership was not taken over");
                 }
+                tokio::time::sleep(ATTEMPT_PAUSE).await;
             };
             tokio::select! {
-                taken_over = taken_over => if let Err(failure) = taken_over {
-                    tracing::warn!(shard = shard.id(), %failure, "leadership was not taken over");
-                },
+                () = attempt => {}
                 _ = leader.wait_for(is_led_elsewhere) => return,
             }
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_machine::threads;
 use cirrus_proto::feature_level;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::link_frame::Body;
@@ -40,6 +41,30 @@ async fn a_leader_whose_process_has_ended_is_replaced_without_a_timeout() {
     leader.shard().stop().await;
     leader.gateway.close();
     until("a follower has won its pre-vote", || followers.iter().any(|node| node.shard().term() > term)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stopping_leader_waits_idly_for_a_successor_that_only_pings_have_named() {
+    let cluster = without_timeouts().await;
+    let [leader, successor, other] = &cluster.0[..] else { panic!("three nodes") };
+    let shard = leader.shard();
+    let successor = successor.shard();
+    successor.stop().await;
+    other.shard().stop().await;
+    until("the successor's claim has arrived", || {
+        successor.links().peers().leaders().set_own(shard.id(), Some(shard.term() + 1));
+        shard.successor() == Some(2)
+    })
+    .await;
+
+    // The hand-over is all that this thread runs.
+    let bound = Duration::from_secs(1);
+    let cpu_before = threads::cpu_time();
+    leader.replication.hand_over(bound, |_, _| Some(2)).await;
+    let cpu = threads::cpu_time() - cpu_before;
+
+    assert!(shard.believes_to_lead());
+    assert!(cpu < bound / 10, "waiting took {cpu:?} of processor time");
 }
 
 #[tokio::test(flavor = "multi_thread")]
