@@ -139,7 +139,8 @@ pub(crate) fn new_seed() -> u64 {
 /// Limits the processor time of this process, which makes a run of this many simulated seconds.
 pub(crate) fn limit_processor_time(seconds: u64) -> Result<()> {
     let most = CPU_SECONDS_MAX + seconds / 10;
-    Ok(setrlimit(Resource::RLIMIT_CPU, most, most)?)
+    // The soft limit sends SIGXCPU, so the report names the cause. The hard one's SIGKILL would look like a lack of memory.
+    Ok(setrlimit(Resource::RLIMIT_CPU, most, most + 1)?)
 }
 
 /// Prints the result of a run for the campaign that started it.
