@@ -108,6 +108,14 @@ pub fn words(request: &Bytes) -> Result<Vec<Bytes>> {
     Ok(words)
 }
 
+/// Returns how many words the first request announces, without reading them; 0 for an inline or malformed one.
+pub(crate) fn announced_words(requests: &[u8]) -> usize {
+    match header(requests) {
+        Some((Some(count @ 0..=ARGUMENTS_MAX), _)) if requests.starts_with(b"*") => count as usize,
+        _ => 0,
+    }
+}
+
 /// Takes the first of some complete requests.
 ///
 /// # Errors

@@ -10,6 +10,7 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{RedisExecuteRequest, RedisExecuteResponse, RedisResult, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
 
+use crate::context::ELEMENT_WORK;
 use crate::names::sha1_hex;
 use crate::time_limit::RequestClock;
 use crate::watches::MissingKeys;
@@ -239,7 +240,12 @@ impl Unit<'_> {
         }
         let (mut commands, mut replies, mut bytes) = (self.unit.commands.clone(), Vec::with_capacity(1), 0);
         while !commands.is_empty() {
-            let reply = match self.command(cx, &request::take(&mut commands)?) {
+            // Splitting is work beside the command's own, and cannot be stopped. Counted in advance, it runs on the clock, and a long
+            // one never on a shared thread.
+            cx.spend(request::announced_words(&commands) * ELEMENT_WORK)?;
+            let words = request::take(&mut commands)?;
+
+            let reply = match self.command(cx, &words) {
                 Err(error @ Error::Reply(_)) => error.into(),
                 outcome => outcome?,
             };

@@ -7,8 +7,9 @@ use std::cell::Cell;
 use bytes::Bytes;
 use cirrus_engine::{AnyKey, MemoryView, ShardHead, Transaction};
 use cirrus_proto::limits::Limits;
+use cirrus_proto::v1::{RedisExecuteRequest, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
-use cirrus_redis::{Context, Reply, Result, TimeLimit, table};
+use cirrus_redis::{Context, Pace, Reply, Result, Runner, ScriptOwner, Scripts, Spec, TimeLimit, table};
 
 /// A clock that advances only when it is asked.
 struct ChecksLeft(Cell<usize>);
@@ -66,5 +67,37 @@ fn a_sort_in_several_runs_orders_all_elements() {
     after(&[format!("RPUSH list{shuffled}")], |transaction| {
         let sorted = call(&mut Context::new(transaction, &AnyKey, usize::MAX), "SORT list").unwrap();
         assert_eq!(sorted, Reply::array((0..1500).map(|number| Bytes::from(number.to_string()))));
+    });
+}
+
+#[derive(Default)]
+struct NoScripts;
+
+impl Scripts for NoScripts {
+    fn run(
+        &mut self,
+        _: &mut Context<'_, '_>,
+        _: ScriptOwner,
+        _: &Spec,
+        _: &[Bytes],
+        _: &[RedisScript],
+    ) -> Result<Reply> {
+        unreachable!("no script is sent")
+    }
+}
+
+/// The command ends after its first word, which only splitting it can find out.
+#[test]
+fn a_command_with_many_words_leaves_a_shared_thread_before_it_is_split() {
+    let unit = RedisUnit { commands: "*200000\r\n$6\r\nEXISTS\r\n".into(), ..Default::default() };
+    let request = RedisExecuteRequest { key: "key".into(), units: vec![unit], ..Default::default() };
+    after(&[], |transaction| {
+        let mut runner = Runner::<NoScripts>::default();
+
+        let failure = runner.run(&request, transaction, &AnyKey, Pace::Read).unwrap_err();
+        assert_eq!(failure.reason, Reason::ResultTooLarge);
+
+        let response = runner.run(&request, transaction, &AnyKey, Pace::Patient).unwrap();
+        assert!(response.results[0].replies[0].starts_with(b"-ERR Protocol error"), "{response:?}");
     });
 }
