@@ -79,7 +79,7 @@ impl Evaluators {
         call_metrics::describe();
         calls::describe();
         databases::describe();
-        let catalog = Arc::new(CatalogHandle::default());
+        let catalog = Arc::new(CatalogHandle::new(quarantine.clone()));
         let procedures = Arc::new(KnownProcedures::default());
         let governor = Arc::new(Governor::new(settings.suspension, procedures.clone()));
         let rights = Arc::new(Rights::new(rights, catalog.clone()));

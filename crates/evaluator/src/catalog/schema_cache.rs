@@ -7,6 +7,8 @@ use std::sync::Arc;
 
 use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::v1::SqlSchema;
+use cirrus_quarantine::{Quarantine, Suspect};
 use cirrus_sql::Schema;
 use parking_lot::Mutex;
 
@@ -16,8 +18,10 @@ use super::{rollouts, schemas};
 /// Maximum number of cached dbnames, including those without a schema.
 const DBNAMES_KEPT: usize = 4096;
 
-#[derive(Default)]
-pub(crate) struct SchemaCache(Mutex<Kept>);
+pub(crate) struct SchemaCache {
+    kept: Mutex<Kept>,
+    quarantine: Arc<Quarantine>,
+}
 
 #[derive(Default)]
 struct Kept {
@@ -29,11 +33,15 @@ struct Kept {
 }
 
 impl SchemaCache {
+    pub(crate) fn new(quarantine: Arc<Quarantine>) -> Self {
+        SchemaCache { kept: Mutex::default(), quarantine }
+    }
+
     /// Returns the schema of a dbname, if it has one. The caller must read `applied_next` before it creates `reads`, so that the data is at
     /// least as new as that index.
     ///
     /// # Errors
-    /// SCHEMA_INVALID if the schema exceeds this node's limits; INTERNAL if the stored data is unreadable.
+    /// SCHEMA_INVALID if the schema exceeds this node's limits; QUARANTINED; INTERNAL if the stored data is unreadable.
     pub(crate) fn schema(
         &self,
         reads: &dyn Reads,
@@ -41,7 +49,7 @@ impl SchemaCache {
         dbname: &str,
         limits: &SqlLimits,
     ) -> Result<Option<Arc<Schema>>, Failure> {
-        let mut kept = self.0.lock();
+        let mut kept = self.kept.lock();
         if kept.applied_next < applied_next || kept.current.len() >= DBNAMES_KEPT {
             kept.applied_next = kept.applied_next.max(applied_next);
             kept.current.clear();
@@ -53,28 +61,43 @@ impl SchemaCache {
             kept.current.insert(dbname.to_owned(), None);
             return Ok(None);
         };
-        let declared = kept.declared.get(dbname).filter(|declared| declared.version() == stored.version).cloned();
-        let schema = match declared {
-            Some(schema) => schema,
-            None => {
-                // Running the DDL may take a while, so release the lock while it runs.
-                drop(kept);
-                let schema = Arc::new(Schema::load(stored, limits)?);
-                kept = self.0.lock();
-                if kept.declared.len() >= DBNAMES_KEPT {
-                    kept.declared.clear();
-                }
-                kept.declared.insert(dbname.to_owned(), schema.clone());
-                schema
-            }
+        let cached = kept.declared.get(dbname).filter(|declared| declared.version() == stored.version).cloned();
+        // Running DDL may take a while, and an abort would leave the lock locked.
+        drop(kept);
+
+        let declared = match cached {
+            Some(declared) => declared,
+            None => self.load_and_cache(dbname, stored, limits)?,
         };
-        let schema = match rollouts::stable(reads, dbname)? {
-            Some(stable) => Arc::new(Schema::load(stable, limits)?.with_rollout(schema)),
-            None => schema,
+        let current = match rollouts::stable(reads, dbname)? {
+            Some(stable) => Arc::new(self.load(stable, limits)?.with_rollout(declared)),
+            None => declared,
         };
+
+        let mut kept = self.kept.lock();
         if kept.applied_next == applied_next {
-            kept.current.insert(dbname.to_owned(), Some(schema.clone()));
+            kept.current.insert(dbname.to_owned(), Some(current.clone()));
         }
-        Ok(Some(schema))
+        Ok(Some(current))
+    }
+
+    fn load_and_cache(&self, dbname: &str, stored: SqlSchema, limits: &SqlLimits) -> Result<Arc<Schema>, Failure> {
+        let schema = Arc::new(self.load(stored, limits)?);
+
+        let mut kept = self.kept.lock();
+        if kept.declared.len() >= DBNAMES_KEPT {
+            kept.declared.clear();
+        }
+        kept.declared.insert(dbname.to_owned(), schema.clone());
+        Ok(schema)
+    }
+
+    /// A schema that version 0.2 has stored has no plan, so loading it runs its DDL.
+    fn load(&self, stored: SqlSchema, limits: &SqlLimits) -> Result<Schema, Failure> {
+        if stored.plan.is_some() {
+            return Schema::load(stored, limits);
+        }
+        let ddl = stored.ddl.clone();
+        self.quarantine.run(&Suspect::definition(ddl.as_bytes()), || Schema::load(stored, limits))?
     }
 }

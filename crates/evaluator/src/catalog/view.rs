@@ -11,6 +11,7 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{Schedule, SlotRange};
 use cirrus_proto::{Failure, Principal, Reason, feature_level};
+use cirrus_quarantine::Quarantine;
 use cirrus_replication::{Replication, StateView};
 use cirrus_sql::Schema;
 use cirrus_storage::ShardState;
@@ -30,7 +31,6 @@ pub(crate) const CATALOG_WAIT: Duration = Duration::from_millis(500);
 const ENTRY_WAIT: Duration = Duration::from_secs(5);
 
 /// Access to this node's replica of the catalog, which exists once the node belongs to a cluster.
-#[derive(Default)]
 pub(crate) struct CatalogHandle {
     /// With the number of shards that the cluster had at first.
     replication: OnceLock<(Weak<Replication>, u32)>,
@@ -64,6 +64,15 @@ impl Found {
 }
 
 impl CatalogHandle {
+    pub(crate) fn new(quarantine: Arc<Quarantine>) -> Self {
+        CatalogHandle {
+            replication: OnceLock::new(),
+            libraries: LibraryCache::default(),
+            schemas: SchemaCache::new(quarantine),
+            has_newest_level: AtomicBool::new(false),
+        }
+    }
+
     /// Sets the replica. Called once the node knows its cluster.
     pub(crate) fn set(&self, replication: &Arc<Replication>, shard_count: u32) {
         // If this fails, the same values were already set: neither changes while the node runs.
