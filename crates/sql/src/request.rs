@@ -12,6 +12,9 @@ use crate::schema::Schema;
 use crate::statement::{Parameters, Statement};
 use crate::text::StatementKind;
 
+/// The flag of work that only its limits can stop.
+pub(crate) static NEVER_KILLED: AtomicBool = AtomicBool::new(false);
+
 /// A request: statements for one database.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
@@ -53,7 +56,6 @@ pub enum Staging {
 impl<'a> Request<'a> {
     /// Creates a request with the default time limit. It cannot be killed.
     pub fn new(database: &'a DatabaseId, statements: &'a [Statement]) -> Request<'a> {
-        static NOBODY: AtomicBool = AtomicBool::new(false);
         Request {
             database,
             statements,
@@ -62,7 +64,7 @@ impl<'a> Request<'a> {
             cpu: None,
             spent: Spent::default(),
             distinct_columns: false,
-            killed: &NOBODY,
+            killed: &NEVER_KILLED,
             staging: Staging::Nothing,
         }
     }

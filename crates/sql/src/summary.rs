@@ -1,11 +1,13 @@
 //! Collects the rows of many databases in one table, for a statement that sums them up.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use cirrus_engine::MemoryView;
 use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
 
+use crate::request::NEVER_KILLED;
 use crate::text::ddl::quoted;
 use crate::{Cell, DatabaseId, PrivateCopy, Request, ResultSet, Statement};
 
@@ -22,7 +24,8 @@ impl Summary {
         let columns: Vec<String> = columns.map(|name| format!("NULL AS {}", quoted(name))).collect();
         let id = DatabaseId::new(0, "-", "-");
         let mut copy = PrivateCopy::open(Arc::new(MemoryView::new()), id.clone(), limits, now_ms)?;
-        copy.run(&Statement::new(format!("CREATE TABLE results AS SELECT {} WHERE false", columns.join(", "))), false)?;
+        let create = Statement::new(format!("CREATE TABLE results AS SELECT {} WHERE false", columns.join(", ")));
+        copy.run(&create, false, &NEVER_KILLED)?;
         Ok(Summary {
             id,
             copy,
@@ -39,7 +42,7 @@ impl Summary {
 
     /// Fails if the statement does not compile, or writes.
     pub fn check(&mut self, statement: &Statement) -> Result<(), Failure> {
-        match self.copy.describe(&statement.sql)?.is_read_only {
+        match self.copy.describe(&statement.sql, &NEVER_KILLED)?.is_read_only {
             true => Ok(()),
             false => {
                 Err(Failure::new(cirrus_proto::Reason::SqlReadOnly, "a query only reads, and the statement writes"))
@@ -47,8 +50,8 @@ impl Summary {
         }
     }
 
-    /// Runs the statement.
-    pub fn query(mut self, statement: &Statement) -> Result<ResultSet, Failure> {
-        self.copy.run(statement, false)
+    /// Runs the statement, unless another thread sets `killed`.
+    pub fn query(mut self, statement: &Statement, killed: &AtomicBool) -> Result<ResultSet, Failure> {
+        self.copy.run(statement, false, killed)
     }
 }

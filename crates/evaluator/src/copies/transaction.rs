@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cirrus_proto::internal::v1::reply;
@@ -18,6 +19,7 @@ use tokio::time::Instant;
 use super::large::LargeChanges;
 use super::target::{CommitId, Target};
 use crate::databases::messages::{column_message, results, statement};
+use crate::reads::KillOnDrop;
 
 /// How long a transaction may go without a request while nobody waits for its lock.
 pub(super) const UNCONTENDED_IDLE_MAX: Duration = Duration::from_secs(60);
@@ -120,23 +122,26 @@ impl SqlTransaction {
         // The lock stays here, so that it is released even if the statement is aborted.
         let lock = self.lock.take();
         let is_read_only = lock.is_none();
+        // If this future is dropped, the transaction is gone, so its statement stops.
+        let guard = KillOnDrop::default();
+        let killed = guard.flag();
         let run = move |target: &Target| {
             self.copy.now_ms = self.copy.now_ms.max(target.shard.clock().now().now_ms);
-            let outcome = self.act(&action, is_read_only);
+            let outcome = self.act(&action, is_read_only, &killed);
             Ok((self, outcome))
         };
         let (transaction, outcome) = target.blocking(run).await?;
         Ok((SqlTransaction { lock, ..transaction }, outcome))
     }
 
-    fn act(&mut self, action: &Action, is_read_only: bool) -> Result<SqlRunResponse, Failure> {
+    fn act(&mut self, action: &Action, is_read_only: bool, killed: &AtomicBool) -> Result<SqlRunResponse, Failure> {
         match action {
             Action::Statement(message) => {
-                let result = self.copy.run(&statement(message, false)?, is_read_only)?;
+                let result = self.copy.run(&statement(message, false)?, is_read_only, killed)?;
                 Ok(SqlRunResponse { result: results(vec![result]).pop(), ..Default::default() })
             }
             Action::Describe(sql) => {
-                let Described { columns, parameters, is_read_only } = self.copy.describe(sql)?;
+                let Described { columns, parameters, is_read_only } = self.copy.describe(sql, killed)?;
                 let result = Some(SqlResult {
                     columns: columns.into_iter().map(column_message).collect(),
                     ..Default::default()

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cirrus_access::{Resource, needs};
 use cirrus_cluster::ClusterView;
+use cirrus_evaluator::KillOnDrop;
 use cirrus_evaluator::databases::{result_sets, results, statements};
 use cirrus_limiter::Permit;
 use cirrus_machine::threads;
@@ -93,7 +94,7 @@ impl FleetQuery {
                     (slots, after.clone(), self.page(SqlListRange { slots: Some(slots), after }).await)
                 });
             }
-            // Dropping the pages stops their queries. Work on the summary cannot be stopped, so it keeps its permit until it ends.
+            // Dropping the pages stops their queries.
             let next = tokio::select! {
                 biased;
                 () = self.messages.closed() => return Ok(()),
@@ -140,8 +141,7 @@ impl FleetQuery {
                 || Failure::new(Reason::DatabaseNotFound, format!("no user has a database {:?}", self.request.dbname));
             return if databases == 0 { Err(none()) } else { Ok(()) };
         };
-        let SqlResult { columns, rows, .. } =
-            self.sum(move || Ok(results(vec![table.query(&summary)?]).remove(0))).await?;
+        let Some(SqlResult { columns, rows, .. }) = self.run_summary(table, summary).await? else { return Ok(()) };
         self.send(SqlQueryAllResponse { columns, rows, failures: Vec::new(), databases, done_percent: 100 }).await
     }
 
@@ -216,6 +216,18 @@ impl FleetQuery {
             Ok(table)
         })
         .await
+    }
+
+    /// Returns `None` if the client has left, which stops the statement.
+    async fn run_summary(&self, table: Summary, summary: Statement) -> Result<Option<SqlResult>, Failure> {
+        let guard = KillOnDrop::default();
+        let killed = guard.flag();
+        let query = self.sum(move || table.query(&summary, &killed));
+
+        tokio::select! {
+            found = query => Ok(results(vec![found?]).pop()),
+            () = self.messages.closed() => Ok(None),
+        }
     }
 
     /// Works on the summary, on another thread and at the caller's cost.

@@ -26,7 +26,7 @@ pub use self::state::TemporaryTables;
 use crate::DatabaseId;
 use crate::limits::budget::Budget;
 use crate::limits::memory::Allowance;
-use crate::request::Request;
+use crate::request::{NEVER_KILLED, Request};
 use crate::schema::{Schema, alteration, failure};
 use crate::sqlite::authorizer::{Authorizer, Mode};
 use crate::sqlite::connection::{self, OwnedConnection, Purpose};
@@ -132,7 +132,7 @@ impl PrivateCopy {
         failure::recent(&entry, version, self.now_ms).map_or(Ok(()), Err)?;
         let limits = self.limits.scaled_to(size_bytes(&entry));
         let limits = SqlLimits { cpu_ms: limits.upgrade_cpu_ms, ..limits };
-        if let Err(cause) = self.enter(&limits, |session, _| schema.upgrade(session, &entry)) {
+        if let Err(cause) = self.enter(&limits, &NEVER_KILLED, |session, _| schema.upgrade(session, &entry)) {
             *self = PrivateCopy::open(self.snapshot.clone(), self.id.clone(), self.limits, self.now_ms)?;
             let has_step = cause.reason == Reason::SchemaUpgradeFailed;
             return Err(if has_step { cause } else { failure::of_step(version, "the upgrade", cause) });
@@ -150,7 +150,7 @@ impl PrivateCopy {
         temporary: Option<&TemporaryTables>,
     ) -> Result<(), Failure> {
         let foreign_keys = schema.is_some_and(|schema| schema.has_foreign_keys(&self.entry));
-        self.with_connection(&{ self.limits }, |connection, running, own, limits| {
+        self.with_connection(&{ self.limits }, &NEVER_KILLED, |connection, running, own, limits| {
             temporary
                 .map_or(Ok(()), |tables| tables.copy_to(connection))
                 .map_err(|error| errors::failure(&error, running, limits))?;
@@ -169,13 +169,13 @@ impl PrivateCopy {
         self.state.remembered.clone()
     }
 
-    /// Runs one statement as SQLite would. Fails like [`Databases::query`](crate::Databases::query).
-    pub fn run(&mut self, statement: &Statement, read_only: bool) -> Result<ResultSet, Failure> {
+    /// Runs one statement as SQLite would, unless another thread sets `killed`. Fails like [`Databases::query`](crate::Databases::query).
+    pub fn run(&mut self, statement: &Statement, read_only: bool, killed: &AtomicBool) -> Result<ResultSet, Failure> {
         Request::new(&self.id, std::slice::from_ref(statement)).check(&self.limits)?;
         let (kind, was_open) = (StatementKind::of(&statement.sql), self.in_transaction());
         let scaled = self.limits.scaled_to(self.size_bytes());
         let limits = if read_only { SqlLimits { cpu_ms: scaled.cpu_ms, ..self.limits } } else { scaled };
-        let outcome = self.with_connection(&limits, |connection, running, state, limits| {
+        let outcome = self.with_connection(&limits, killed, |connection, running, state, limits| {
             let session = Session::new(connection, running, limits);
             let outcome = match kind {
                 _ if is_blank(&statement.sql) => Ok(ResultSet::default()),
@@ -203,9 +203,9 @@ impl PrivateCopy {
         outcome
     }
 
-    /// Compiles a statement without running it.
-    pub fn describe(&mut self, sql: &str) -> Result<Described, Failure> {
-        self.enter(&{ self.limits }, |session, running| {
+    /// Compiles a statement without running it, unless another thread sets `killed`.
+    pub fn describe(&mut self, sql: &str, killed: &AtomicBool) -> Result<Described, Failure> {
+        self.enter(&{ self.limits }, killed, |session, running| {
             running.authorizer.enter(Mode::Connection);
             let compiled = session.connection().prepare(sql).map_err(|error| session.failure(&error))?;
             let name = |index| compiled.parameter_name(index).unwrap_or_default().to_owned();
@@ -217,7 +217,8 @@ impl PrivateCopy {
     /// Runs a whole request, like [`Databases::execute`](crate::Databases::execute).
     pub fn execute(&mut self, request: Request<'_>) -> Result<Vec<ResultSet>, Failure> {
         let foreign_keys = request.schema.is_some_and(|schema| schema.has_foreign_keys(&self.entry));
-        self.with_connection(&self.limits.scaled_to(self.size_bytes()), |connection, running, _, limits| {
+        let limits = self.limits.scaled_to(self.size_bytes());
+        self.with_connection(&limits, request.killed, |connection, running, _, limits| {
             let session = Session::new(connection, running, limits).with_options(
                 request.types_as_written,
                 request.distinct_columns,
@@ -245,9 +246,10 @@ impl PrivateCopy {
     fn enter<R>(
         &mut self,
         limits: &SqlLimits,
+        killed: &AtomicBool,
         work: impl FnOnce(&Session<'_>, &Running<'_>) -> Result<R, Failure>,
     ) -> Result<R, Failure> {
-        self.with_connection(limits, |connection, running, _, limits| {
+        self.with_connection(limits, killed, |connection, running, _, limits| {
             work(&Session::new(connection, running, limits), running)
         })
     }
@@ -256,13 +258,13 @@ impl PrivateCopy {
     fn with_connection<R>(
         &mut self,
         limits: &SqlLimits,
+        killed: &AtomicBool,
         work: impl FnOnce(&mut Connection, &Running<'_>, &mut ConnectionState, &SqlLimits) -> Result<R, Failure>,
     ) -> Result<R, Failure> {
-        let killed = AtomicBool::new(false);
         let running = Running {
             reads: &Committed(&*self.snapshot),
             file: std::mem::replace(&mut self.file, File::Image(Vec::new())).into(),
-            budget: Budget::new(Duration::from_millis(limits.cpu_ms), &killed),
+            budget: Budget::new(Duration::from_millis(limits.cpu_ms), killed),
             authorizer: Authorizer::new(),
             now_ms: self.now_ms,
             spent: Cell::default(),

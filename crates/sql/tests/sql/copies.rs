@@ -1,6 +1,7 @@
 //! A private copy changes its database all at once, or not at all.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use cirrus_proto::internal::v1::SqlChange;
 use cirrus_proto::{Failure, Reason};
@@ -13,7 +14,7 @@ const FILL: &str = "CREATE TABLE t AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL
 /// Runs a statement on a copy, and stages its pages unless they fit into a write set of this size.
 fn prepare(shard: &mut Shard, sql: &str, write_set_bytes: usize) -> SqlChange {
     let mut copy = PrivateCopy::open(Arc::new(shard.state.clone()), book(), AMPLE, 0).unwrap();
-    copy.run(&Statement::new(sql), false).unwrap();
+    copy.run(&Statement::new(sql), false, &AtomicBool::new(false)).unwrap();
     let (mut change, set) = (copy.finish().0.unwrap(), rand::random());
     let is_staged = !change.fits(write_set_bytes);
     while is_staged && let Some(part) = change.next_part(write_set_bytes).unwrap() {
