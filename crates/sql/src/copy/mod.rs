@@ -208,8 +208,13 @@ impl PrivateCopy {
         self.enter(&{ self.limits }, killed, |session, running| {
             running.authorizer.enter(Mode::Connection);
             let compiled = session.connection().prepare(sql).map_err(|error| session.failure(&error))?;
-            let name = |index| compiled.parameter_name(index).unwrap_or_default().to_owned();
-            let parameters = (1..=compiled.parameter_count()).map(name).collect();
+
+            let mut parameters = Vec::new();
+            for index in 1..=compiled.parameter_count() {
+                // SQLite searches all names for each one.
+                session.check_time()?;
+                parameters.push(compiled.parameter_name(index).unwrap_or_default().to_owned());
+            }
             Ok(Described { columns: session.columns(&compiled)?, parameters, is_read_only: compiled.readonly() })
         })
     }

@@ -185,6 +185,14 @@ impl<'s> Session<'s> {
         errors::failure(error, self.running, self.limits)
     }
 
+    /// Fails if the request must end. For long work outside of SQLite's virtual machine, which checks that by itself.
+    pub(crate) fn check_time(&self) -> Result<(), Failure> {
+        if self.running.budget.is_exhausted() {
+            return Err(self.failure(&errors::interrupted()));
+        }
+        Ok(())
+    }
+
     /// Runs the statement if it switches foreign keys on or off. Returns whether it did. SQLite already switches them when it compiles the
     /// statement.
     fn switch_foreign_keys(&self, statement: &Statement, mode: Mode) -> Result<bool, Failure> {
@@ -272,6 +280,8 @@ impl<'s> Session<'s> {
             Parameters::Named(cells) => {
                 let mut bound = vec![false; expected];
                 for (name, cell) in cells {
+                    // SQLite searches all names for each one.
+                    self.check_time()?;
                     let find = |name: &str| statement.parameter_index(name).ok().flatten();
                     let index = find(name).or_else(|| ":@$".chars().find_map(|sign| find(&format!("{sign}{name}"))));
                     let index = index.ok_or_else(|| wrong(format!("the statement has no parameter {name:?}")))?;
@@ -302,9 +312,7 @@ impl<'s> Session<'s> {
             }
         }
         // Each statement may be too short to reach a check of its own.
-        if self.running.budget.is_exhausted() {
-            return Err(self.failure(&errors::interrupted()));
-        }
+        self.check_time()?;
         let changes = || (self.connection.total_changes(), self.connection.changes());
         let changes_before = changes();
         let mut result = ResultSet::default();

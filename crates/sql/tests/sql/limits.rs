@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
-use cirrus_sql::{Cell, DatabaseId, Request, Statement};
+use cirrus_sql::{Cell, DatabaseId, Parameters, Request, Statement};
 
 use crate::shard::{AMPLE, Shard, book};
 
@@ -155,6 +155,21 @@ fn what_is_useful_is_allowed() {
     let highlighted =
         shard.sql(&book(), "SELECT highlight(words, 0, '[', ']') FROM words WHERE words MATCH 'brown'").unwrap();
     assert_eq!(highlighted.rows, [[Cell::Text("the quick [brown] fox".to_owned())]]);
+}
+
+/// SQLite searches all names for each one that is bound, and all of these are at the end of its list.
+#[test]
+fn binding_many_named_parameters_is_stopped() {
+    let names: Vec<String> = (1..=30_000).map(|number| format!("?{number:025}")).collect();
+    let last = names[names.len() - 1].clone();
+    let statement = Statement {
+        parameters: Parameters::Named(vec![(last, Cell::Null); 200_000]),
+        ..Statement::new(format!("SELECT 1 WHERE 0 AND 1 IN ({})", names.join(",")))
+    };
+
+    let mut shard = Shard::with_limits(SqlLimits { cpu_ms: 500, ..AMPLE });
+    let failure = shard.execute(&book(), &[statement]).unwrap_err();
+    assert_eq!(failure.reason, Reason::SqlTimeout, "{failure}");
 }
 
 #[test]
