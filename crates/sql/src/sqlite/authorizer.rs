@@ -96,6 +96,8 @@ pub(crate) struct Authorizer {
     refused: RefCell<Option<String>>,
     /// True until the transaction begins. After that, foreign keys can no longer be switched on or off.
     before_transaction: Cell<bool>,
+    /// Whether the last statement has been compiled, and runs. What SQLite compiles then comes from a virtual table.
+    is_running: Cell<bool>,
     noticed: Cell<Noticed>,
 }
 
@@ -108,6 +110,8 @@ pub(crate) struct Noticed {
     pub(crate) switches_foreign_keys: bool,
     /// The name of the last statement's pragma, if it only tunes a file.
     pub(crate) tuning: Option<&'static str>,
+    /// Whether the last statement is `PRAGMA optimize`.
+    optimizes: bool,
     /// Whether the last statement creates a virtual table.
     pub(crate) virtual_table: bool,
     /// Whether a temporary object was created, which the connection would keep.
@@ -120,6 +124,7 @@ impl Authorizer {
             mode: Cell::new(Mode::Internal),
             refused: RefCell::new(None),
             before_transaction: Cell::new(true),
+            is_running: Cell::new(false),
             noticed: Cell::default(),
         }
     }
@@ -140,13 +145,13 @@ impl Authorizer {
     /// Resets the state that belongs to a single statement. Must be called before each statement.
     pub(crate) fn next_statement(&self) {
         self.refused.take();
-        self.noticed.set(Noticed {
-            pragma: false,
-            tuning: None,
-            switches_foreign_keys: false,
-            virtual_table: false,
-            ..self.noticed.get()
-        });
+        self.is_running.set(false);
+        self.noticed.set(Noticed { temporary: self.noticed.get().temporary, ..Noticed::default() });
+    }
+
+    /// Must be called between compiling a client's statement and running it.
+    pub(crate) fn statement_compiled(&self) {
+        self.is_running.set(true);
     }
 
     pub(crate) fn noticed(&self) -> Noticed {
@@ -222,6 +227,9 @@ impl Authorizer {
                 if name == "foreign_keys" && pragma_value.is_some() {
                     noticed.switches_foreign_keys = true;
                 }
+                if name == "optimize" && !self.is_running.get() {
+                    noticed.optimizes = true;
+                }
                 self.check_pragma(&name, pragma_value.is_some(), read_only)
             }
             AuthAction::CreateVtable { module_name, .. } => {
@@ -253,6 +261,10 @@ impl Authorizer {
         }
         if PRAGMAS_WITHOUT_ARGUMENT.contains(&name) {
             return has_argument.then(|| format!("PRAGMA {name} is refused with an argument"));
+        }
+        // It creates tables, and the right to do so is decided by a statement's first word.
+        if name == "optimize" && self.is_running.get() && !self.noticed.get().optimizes {
+            return Some("the table pragma_optimize is refused: send PRAGMA optimize".to_owned());
         }
         if WRITING_PRAGMAS.contains(&name) {
             let writes = has_argument || name == "optimize";

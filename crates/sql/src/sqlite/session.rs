@@ -313,6 +313,7 @@ impl<'s> Session<'s> {
         }
         // Each statement may be too short to reach a check of its own.
         self.check_time()?;
+        self.running.authorizer.statement_compiled();
         let changes = || (self.connection.total_changes(), self.connection.changes());
         let changes_before = changes();
         let mut result = ResultSet::default();

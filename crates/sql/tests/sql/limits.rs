@@ -87,6 +87,7 @@ fn what_no_request_may_do_is_refused_by_name() {
         ("PRAGMA shrink_memory", "PRAGMA shrink_memory is refused"),
         ("PRAGMA incremental_vacuum", "PRAGMA incremental_vacuum is refused"),
         ("PRAGMA foreign_keys = ON", "PRAGMA foreign_keys is refused but as a request's first statement"),
+        ("SELECT * FROM pragma_optimize(65538)", "the table pragma_optimize is refused: send PRAGMA optimize"),
         ("PRAGMA no_such_pragma", "PRAGMA no_such_pragma is refused"),
     ] {
         let failure = refused_sql(&mut shard, sql);
