@@ -113,6 +113,7 @@ fn no_spelling_hides_ddl() {
         "\u{a0}DROP TABLE t",
         " \x0bDROP TABLE t",
         "PRAGMA main.'USER_VERSION'(7)",
+        "PRAGMA a b c d e f g h i j k l m n o p q user_version = 7",
         "VACUUM",
     ];
     let scripts = ["SELECT ';'; DROP TABLE t", "SELECT $a('); DROP TABLE t; --'", "SELECT :a(/*); DROP TABLE t; --*/"];

@@ -1,6 +1,6 @@
 //! Tells from its first words what a statement needs of a connection.
 
-use super::tokens::{Token, tokens};
+use super::tokens::leading_tokens;
 
 /// What a statement does, if it is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub enum StatementKind {
 impl StatementKind {
     /// Returns the kind of one statement.
     pub fn of(sql: &str) -> StatementKind {
-        let mut words = tokens(sql).filter(|token| *token != Token::Symbol(b';'));
+        let mut words = leading_tokens(sql);
         let Some(first) = words.next() else { return StatementKind::Other };
         let mut rest = words.filter(|word| !word.is("transaction"));
         if first.is("begin") && rest.next().is_some_and(|word| word.is("readonly")) && rest.next().is_none() {
@@ -60,6 +60,8 @@ mod tests {
             ("BEGIN READONLY; DELETE FROM t", Begin),
             ("; /* c */ ROLLBACK TRANSACTION", Rollback),
             ("ROLLBACK TRANSACTION t TO s", Other),
+            (";;;;;;;;;; -- c\n ROLLBACK /* ; */ TO s;;;;;;;;;;", Other),
+            (";;;;;;;;;; -- c\n VACUUM;;;;;;;;;;", Vacuum),
             ("VACUUM \"main\";", Vacuum),
             ("VACUUM main INTO 'file'", Other),
             ("\u{feff}end", Commit),

@@ -3,7 +3,7 @@
 //! In SQLite's grammar, the first word decides what kind of statement follows, and neither WITH nor a trigger can contain DDL. Only
 //! words that are known to be harmless pass, so text that this module does not understand counts as a change.
 
-use super::tokens::{Token, tokens};
+use super::tokens::{Token, behind_empty_statements, tokens};
 
 const SEMICOLON: Token<'static> = Token::Symbol(b';');
 
@@ -28,21 +28,27 @@ const HARMLESS_WORDS: &[&str] = &[
 /// Tools for migrations keep their state in these. The authorizer refuses `writable_schema` and `schema_version` for everybody.
 const SCHEMA_PRAGMAS: &[&str] = &["user_version", "application_id"];
 
+/// More than a valid pragma has after its first word. The longest is `schema.name(-1.5e+3)`.
+const PRAGMA_TOKENS_MAX: usize = 16;
+
 /// Whether a single statement may change the schema. If the text has further statements, none of them will run.
 pub fn may_change_schema(statement: &str) -> bool {
-    let mut rest = tokens(statement).skip_while(|token| *token == SEMICOLON);
+    let mut rest = tokens(behind_empty_statements(statement));
     rest.next().is_some_and(|first| is_change(first, rest))
 }
 
 /// Whether any statement of a script may change the schema.
 pub fn script_may_change_schema(script: &str) -> bool {
-    if script.contains('\0') || tokens(script).any(may_begin_parameter) {
+    if script.contains('\0') {
         return true;
     }
 
     let mut rest = tokens(script);
     let mut begins_statement = true;
     while let Some(token) = rest.next() {
+        if may_begin_parameter(token) {
+            return true;
+        }
         if begins_statement && token != SEMICOLON && is_change(token, tokens(rest.rest)) {
             return true;
         }
@@ -67,7 +73,11 @@ fn is_change<'a>(first: Token<'a>, rest: impl Iterator<Item = Token<'a>>) -> boo
     }
 
     let is_schema_pragma = |token: &Token<'_>| SCHEMA_PRAGMAS.iter().any(|name| token.names(name));
-    let pragma: Vec<Token<'a>> = rest.take_while(|token| *token != SEMICOLON).collect();
+    let pragma: Vec<Token<'a>> = rest.take_while(|token| *token != SEMICOLON).take(PRAGMA_TOKENS_MAX + 1).collect();
+    if pragma.len() > PRAGMA_TOKENS_MAX {
+        return true;
+    }
+
     // It runs ANALYZE, which creates tables.
     if pragma.iter().any(|token| token.names("optimize")) {
         return true;

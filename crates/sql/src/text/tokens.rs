@@ -1,4 +1,10 @@
 //! Splits SQL text into tokens.
+//!
+//! Rights are decided from a statement's first tokens, on a thread that others wait for. A client can put megabytes of comments or
+//! semicolons before them, so these are skipped by plain loops over bytes, which cost little more than receiving them did.
+
+/// More than any valid statement has before its kind is certain. The longest is `ROLLBACK TRANSACTION name TO`.
+const LEADING_TOKENS_MAX: usize = 8;
 
 /// A token. White space and complete comments are none.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -49,12 +55,21 @@ pub fn tokens(text: &str) -> Tokens<'_> {
     Tokens { rest: text }
 }
 
+/// Returns the first few tokens of a text that are no semicolons.
+pub(super) fn leading_tokens(text: &str) -> impl Iterator<Item = Token<'_>> {
+    let mut tokens = tokens(text);
+    let next = move || {
+        tokens.rest = behind_empty_statements(tokens.rest);
+        tokens.next()
+    };
+    std::iter::from_fn(next).take(LEADING_TOKENS_MAX)
+}
+
 impl<'a> Iterator for Tokens<'a> {
     type Item = Token<'a>;
 
     fn next(&mut self) -> Option<Token<'a>> {
         let text = behind_comments(self.rest);
-        let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$' || !byte.is_ascii();
         let (token, length) = match *text.as_bytes().first()? {
             quote @ (b'\'' | b'"' | b'`' | b'[') => match closing_quote(text, quote) {
                 Some(end) => (Token::Quoted(&text[1..end]), end + 1),
@@ -62,7 +77,7 @@ impl<'a> Iterator for Tokens<'a> {
             },
             b'/' if text.starts_with("/*") => (Token::Unended, text.len()),
             letter if is_letter(letter) => {
-                let length = text.bytes().position(|byte| !is_letter(byte)).unwrap_or(text.len());
+                let length = word_length(text);
                 (Token::Word(&text[..length]), length)
             }
             symbol => (Token::Symbol(symbol), 1),
@@ -72,35 +87,82 @@ impl<'a> Iterator for Tokens<'a> {
     }
 }
 
+fn is_letter(byte: u8) -> bool {
+    matches!(byte, b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | b'$' | 0x80..)
+}
+
+fn word_length(text: &str) -> usize {
+    let mut rest = text.as_bytes();
+    while let [first, behind @ ..] = rest
+        && is_letter(*first)
+    {
+        rest = behind;
+    }
+    text.len() - rest.len()
+}
+
+/// Returns the position of the quote that closes the one with which the text begins.
 fn closing_quote(text: &str, opening: u8) -> Option<usize> {
     if opening == b'[' {
         return text.find(']');
     }
-    let mut from = 1;
+    let mut rest = &text.as_bytes()[1..];
     loop {
-        let end = from + text[from..].find(char::from(opening))?;
-        // A doubled quote stands for itself.
-        if text.as_bytes().get(end + 1) != Some(&opening) {
-            return Some(end);
-        }
-        from = end + 2;
+        rest = match rest {
+            [] => return None,
+            // A doubled quote stands for itself.
+            [first, second, behind @ ..] if *first == opening && *second == opening => behind,
+            [first, ..] if *first == opening => return Some(text.len() - rest.len()),
+            [_, behind @ ..] => behind,
+        };
     }
 }
 
 /// Returns the text after leading white space and comments. A `/*` comment without an end is not skipped.
 pub fn behind_comments(text: &str) -> &str {
-    let mut rest = text;
+    let rest = skip_comments(text.as_bytes());
+    &text[text.len() - rest.len()..]
+}
+
+/// Like [`behind_comments`], but also skips semicolons.
+pub(super) fn behind_empty_statements(text: &str) -> &str {
+    let mut rest = skip_comments(text.as_bytes());
+    while let [b';', behind @ ..] = rest {
+        rest = skip_comments(behind);
+    }
+    &text[text.len() - rest.len()..]
+}
+
+fn skip_comments(mut text: &[u8]) -> &[u8] {
     loop {
-        rest = rest.trim_ascii_start();
-        if let Some(comment) = rest.strip_prefix("--") {
-            rest = comment.split_once('\n').map_or("", |(_, behind)| behind);
-        } else if let Some((_, behind)) = rest.strip_prefix("/*").and_then(|comment| comment.split_once("*/")) {
-            rest = behind;
-        } else if let Some(behind) = rest.strip_prefix('\u{feff}') {
+        text = match text {
+            [b' ' | b'\t' | b'\n' | b'\x0c' | b'\r', behind @ ..] => behind,
             // SQLite treats a byte order mark as white space.
-            rest = behind;
-        } else {
-            return rest;
-        }
+            [0xef, 0xbb, 0xbf, behind @ ..] => behind,
+            [b'-', b'-', comment @ ..] => skip_line(comment),
+            [b'/', b'*', comment @ ..] if let Some(behind) = skip_block_comment(comment) => behind,
+            _ => return text,
+        };
+    }
+}
+
+fn skip_line(mut text: &[u8]) -> &[u8] {
+    loop {
+        text = match text {
+            [] => return text,
+            [b'\n', behind @ ..] => return behind,
+            [_, behind @ ..] => behind,
+        };
+    }
+}
+
+/// Returns what follows the first `*/`.
+fn skip_block_comment(mut text: &[u8]) -> Option<&[u8]> {
+    loop {
+        text = match text {
+            [] => return None,
+            [b'*', b'/', behind @ ..] => return Some(behind),
+            [_, behind @ ..] => behind,
+        };
     }
 }
