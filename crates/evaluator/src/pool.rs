@@ -15,24 +15,36 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const READS_PER_CORE: usize = 2;
 
 /// A pool's permits. Anybody may take the first half of them. Beyond that, each user gets one at a time, so that no user takes all.
-struct FairSemaphore {
+pub struct FairSemaphore {
     all: Arc<Semaphore>,
     reserved: usize,
     /// For each user with a read that waits for a reserved permit or has one, the right to it.
     users: Mutex<BTreeMap<Vec<u8>, Weak<Semaphore>>>,
 }
 
+/// One of the permits of a [`FairSemaphore`]. Dropping it gives it back.
+pub struct FairPermit {
+    _permit: OwnedSemaphorePermit,
+    _right: Option<OwnedSemaphorePermit>,
+}
+
 impl FairSemaphore {
-    fn new(count: usize) -> Self {
+    /// Creates a semaphore with this many permits.
+    pub fn new(count: usize) -> Self {
         FairSemaphore { all: Arc::new(Semaphore::new(count)), reserved: count / 2, users: Mutex::default() }
     }
 
-    async fn acquire(&self, user: &[u8]) -> Result<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>), Failure> {
+    /// Waits for a permit. A future that is no longer polled keeps the one that it is given.
+    ///
+    /// # Errors
+    /// INTERNAL if a semaphore was closed, which nothing does.
+    pub async fn acquire(&self, user: &[u8]) -> Result<FairPermit, Failure> {
         let mut right = None;
         if self.all.available_permits() <= self.reserved {
             right = Some(self.right_of(user).acquire_owned().await.map_err(Failure::internal)?);
         }
-        Ok((self.all.clone().acquire_owned().await.map_err(Failure::internal)?, right))
+        let permit = self.all.clone().acquire_owned().await.map_err(Failure::internal)?;
+        Ok(FairPermit { _permit: permit, _right: right })
     }
 
     fn right_of(&self, user: &[u8]) -> Arc<Semaphore> {

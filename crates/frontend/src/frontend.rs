@@ -13,6 +13,7 @@ use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::{Failure, Reason};
 use cirrus_security::AuditLog;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use crate::authentication::{Authenticated, Authenticator, Credentials, Peer};
@@ -24,6 +25,7 @@ use crate::live::LiveQueries;
 use crate::memory::bodies::Bodies;
 use crate::metering::Meter;
 use crate::operations::{self, Operation};
+use crate::parsing::{self, LARGE_REQUEST_BYTES, ParserPool};
 use crate::pipeline::{self, Pipelines};
 use crate::recent_metrics::RecentMetrics;
 use crate::scan::Scans;
@@ -55,6 +57,7 @@ pub struct Frontend {
     pub(crate) recent_metrics: RecentMetrics,
     pub(crate) stopping: Stopping,
     bodies: Arc<Bodies>,
+    parsers: ParserPool,
     deadlines: Deadlines,
 }
 
@@ -100,6 +103,7 @@ impl Frontend {
                 settings.stream_idle,
             ),
             bodies: Bodies::new(settings.requests, settings.request_bytes, deadlines.longest),
+            parsers: ParserPool::new(evaluators, settings.request_bytes),
             authenticator: Authenticator::new(
                 cluster,
                 node.status(),
@@ -147,6 +151,40 @@ impl Frontend {
     /// UNAUTHENTICATED, PERMISSION_DENIED, WRONG_CLUSTER.
     pub fn authenticate_peer(&self, shown: &impl Credentials, peer: Peer, request: &str) -> Result<(), Failure> {
         self.authenticator.peer(shown, peer, request)
+    }
+
+    /// Runs the parser of a request that has `bytes` bytes. From [`LARGE_REQUEST_BYTES`] on, the request waits for its client's turn,
+    /// and is parsed on another thread at that client's cost.
+    ///
+    /// # Errors
+    /// Only for a large one: QUOTA_EXCEEDED, SHARE_EXCEEDED, TOO_MANY_REQUESTS, DEADLINE_EXCEEDED.
+    pub async fn parse_request<T: Send + 'static>(
+        &self,
+        head: &RequestHead,
+        bytes: usize,
+        parse: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        if bytes < LARGE_REQUEST_BYTES {
+            return Ok(parse());
+        }
+        let deadline = self.deadlines.deadline(Instant::now(), head.timeout);
+        let (job, parsed) = parsing::job(parse);
+        self.parsers.run_for_request(&head.client, bytes, deadline, job).await?;
+        parsed.await.map_err(Failure::internal)
+    }
+
+    /// Like [`Self::parse_request`], for a large message in a stream of requests, which is never refused.
+    ///
+    /// # Errors
+    /// INTERNAL if the parser panics.
+    pub async fn parse_stream_message<T: Send + 'static>(
+        &self,
+        client: &Authenticated,
+        parse: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let (job, parsed) = parsing::job(parse);
+        self.parsers.run_for_stream(&client.caller, job).await?;
+        parsed.await.map_err(Failure::internal)
     }
 
     /// Serves a request: admits it, sets its deadline, checks the right to its method, and runs it.
@@ -225,7 +263,7 @@ impl Frontend {
     /// # Errors
     /// NOT_READY; those of a change to the catalog, if the cluster has never signed anything.
     pub async fn baton_keys(&self, client: &Authenticated, resource: &[u8]) -> Result<BatonKeys, Failure> {
-        let (security, deadline) = (self.node.security(), tokio::time::Instant::now() + self.deadlines.default);
+        let (security, deadline) = (self.node.security(), Instant::now() + self.deadlines.default);
         let (key, previous) =
             (security.access().signing_key(deadline).await?, security.records().secrets()?.previous_token_key);
         let scope = [&cirrus_access::sha256(resource), client.caller.label().as_bytes()].concat();

@@ -16,6 +16,7 @@
 //! | `capacity`, `memory` | limit what callers hold: running requests, arriving bodies, unread answers |
 //! | `shards` | validates, authorizes and routes commands and queries; the shard's leader charges them |
 //! | `metering` | charges work that no shard does, such as reads of the past |
+//! | `parsing` | parses large requests on other threads, and charges that |
 //! | `session` | logins, request ids and retries for the clients of memcached and Redis |
 //! | `live` | queries whose results stay current |
 //! | `pipeline`, `scan`, `streams` | ordered streams of requests, scans over all shards, and the other long requests |
@@ -44,6 +45,7 @@ mod memory;
 mod metering;
 mod observation;
 mod operations;
+mod parsing;
 mod pipeline;
 mod recent_metrics;
 mod scan;
@@ -66,6 +68,7 @@ pub use observation::{MethodMetrics, Observation};
 pub use operations::Operation;
 pub use operations::key_value::Pipeline;
 pub use operations::sql::{Import, SphivedbCall};
+pub use parsing::LARGE_REQUEST_BYTES;
 pub use session::{Session, Sessions, Transport};
 pub use settings::Settings;
 pub use streams::Messages;

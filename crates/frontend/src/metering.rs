@@ -25,6 +25,8 @@ pub(crate) struct Meter {
 impl Meter {
     /// `user` owns the request's data; empty if there is no single one.
     pub(crate) fn new(evaluators: &Arc<Evaluators>, caller: &Caller, user: &[u8]) -> Meter {
+        // A request that was refused has an answer, too. Whom it has named must not pay for that.
+        let user = if caller.only_user.is_empty() { user } else { &caller.only_user };
         Meter { evaluators: evaluators.clone(), caller: caller.clone(), user: Bytes::copy_from_slice(user) }
     }
 
@@ -35,6 +37,11 @@ impl Meter {
     /// Counts the request, after waiting for any debt to be paid. Fails with QUOTA_EXCEEDED or SHARE_EXCEEDED.
     pub(crate) async fn enter(&self, deadline: Instant) -> Result<Running, Failure> {
         self.evaluators.shares().enter(self.claim(), &self.evaluators.rights().policy(), deadline).await
+    }
+
+    /// Returns how long work must wait until the debt is paid, and the quota of processor time allows more.
+    pub(crate) fn pause_owed(&self) -> Duration {
+        self.evaluators.shares().pause_owed(self.claim())
     }
 
     /// Runs work on this thread, and charges its processor time.

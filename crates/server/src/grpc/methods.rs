@@ -1,16 +1,22 @@
 //! The methods of `cirrus.v1`. Each decodes its request, and passes it to the frontend, whose tables say what it needs and what it does.
 
+use std::future::ready;
 use std::sync::Arc;
 
-use cirrus_frontend::{Frontend, Import, Messages, Operation, Pipeline, RequestHead};
+use bytes::{Buf as _, Bytes};
+use cirrus_frontend::{
+    Authenticated, Frontend, Import, LARGE_REQUEST_BYTES, Messages, Operation, Pipeline, RequestHead,
+};
 use cirrus_proto::codec::framing::OneMessage;
-use cirrus_proto::codec::{CountingDecoder, Shaped, decode_request};
+use cirrus_proto::codec::{Shaped, decode_request};
 use cirrus_proto::{Failure, v1};
 use futures::TryStreamExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Either};
 use hashbrown::HashMap;
 use http_body_util::BodyExt as _;
 use prost::Message;
+use tokio::time::Instant;
+use tonic::codec::{DecodeBuf, Decoder};
 use tonic::{Status, Streaming};
 
 use super::answer::{self, Answer};
@@ -35,7 +41,7 @@ pub(super) struct Call {
 pub(super) enum CallBody {
     Arriving(RequestBody),
     /// From gRPC-Web.
-    Whole(bytes::Bytes),
+    Whole(Bytes),
 }
 
 pub(super) type Pending = BoxFuture<'static, Result<Answer, Status>>;
@@ -100,8 +106,12 @@ where
     R: Message,
 {
     Box::pin(async move {
-        let operation: O = decode_request(only_message(&mut call.body, call.message_bytes_max).await?)?;
+        let message = only_message(&mut call.body, call.message_bytes_max).await?;
         drop(call.body);
+        let operation: O = match message.len() {
+            ..LARGE_REQUEST_BYTES => decode_request(message)?,
+            _ => decode_large(&call.frontend, &mut call.head, message).await?,
+        };
         answer::message(call.frontend.serve(call.head, operation).await?)
     })
 }
@@ -112,21 +122,47 @@ where
     M: Message + 'static,
 {
     Box::pin(async move {
-        let operation: O = decode_request(only_message(&mut call.body, call.message_bytes_max).await?)?;
+        let message = only_message(&mut call.body, call.message_bytes_max).await?;
         drop(call.body);
+        let operation: O = match message.len() {
+            ..LARGE_REQUEST_BYTES => decode_request(message)?,
+            _ => decode_large(&call.frontend, &mut call.head, message).await?,
+        };
         answer::stream(call.frontend.serve(call.head, operation).await?)
     })
 }
 
+/// It is boxed, so that the futures of small requests stay small.
+fn decode_large<'a, M: Message + Default + Shaped + 'static>(
+    frontend: &'a Frontend,
+    head: &'a mut RequestHead,
+    message: Bytes,
+) -> BoxFuture<'a, Result<M, Status>> {
+    Box::pin(async move {
+        let began = Instant::now();
+        let request = frontend.parse_request(head, message.len(), move || decode_request(message)).await??;
+
+        // The client's time has been running meanwhile.
+        head.timeout = head.timeout.map(|timeout| timeout.saturating_sub(began.elapsed()));
+        Ok(request)
+    })
+}
+
 fn pipeline(Call { frontend, head, body, message_bytes_max }: Call) -> Pending {
-    Box::pin(async move { answer::stream(frontend.serve(head, Pipeline(messages(body, message_bytes_max)?)).await?) })
+    Box::pin(async move {
+        let requests = messages(&frontend, &head.client, body, message_bytes_max)?;
+        answer::stream(frontend.serve(head, Pipeline(requests)).await?)
+    })
 }
 
 fn import(Call { frontend, head, body, message_bytes_max }: Call) -> Pending {
-    Box::pin(async move { answer::message(frontend.serve(head, Import(messages(body, message_bytes_max)?)).await?) })
+    Box::pin(async move {
+        let parts = messages(&frontend, &head.client, body, message_bytes_max)?;
+        answer::message(frontend.serve(head, Import(parts)).await?)
+    })
 }
 
-async fn only_message(body: &mut CallBody, bytes_max: usize) -> Result<bytes::Bytes, Status> {
+async fn only_message(body: &mut CallBody, bytes_max: usize) -> Result<Bytes, Status> {
     let mut message = OneMessage::new(bytes_max);
     match body {
         CallBody::Arriving(body) => {
@@ -139,13 +175,42 @@ async fn only_message(body: &mut CallBody, bytes_max: usize) -> Result<bytes::By
     message.finish()
 }
 
-fn messages<M: Message + Default + Shaped + 'static>(body: CallBody, bytes_max: usize) -> Result<Messages<M>, Status> {
+fn messages<M: Message + Default + Shaped + 'static>(
+    frontend: &Arc<Frontend>,
+    client: &Authenticated,
+    body: CallBody,
+    bytes_max: usize,
+) -> Result<Messages<M>, Status> {
     let CallBody::Arriving(body) = body else { return Err(Status::unimplemented("a stream of requests needs HTTP/2")) };
+    let frontend = frontend.clone();
+    let client = client.clone();
+    let decode = move |message: Bytes| {
+        if message.len() < LARGE_REQUEST_BYTES {
+            return Either::Left(ready(decode_request(message)));
+        }
+        let frontend = frontend.clone();
+        let client = client.clone();
+        Either::Right(async move { frontend.parse_stream_message(&client, move || decode_request(message)).await? })
+    };
+
     let broken = |status: Status| {
         Failure::from_status(&status)
             .unwrap_or_else(|| Failure::invalid_field("request", format!("the stream broke: {}", status.message())))
     };
-    Ok(Box::pin(Streaming::new_request(CountingDecoder::default(), body, None, Some(bytes_max)).map_err(broken)))
+    let encoded = Streaming::new_request(PassThroughDecoder, body, None, Some(bytes_max));
+    Ok(Box::pin(encoded.and_then(decode).map_err(broken)))
+}
+
+/// Takes a stream's messages as they are.
+struct PassThroughDecoder;
+
+impl Decoder for PassThroughDecoder {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
 }
 
 #[cfg(test)]

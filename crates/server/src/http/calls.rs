@@ -4,12 +4,13 @@ use axum::http::HeaderName;
 use axum::response::{IntoResponse, Response};
 use cirrus_proto::Failure;
 use cirrus_proto::json::{from_json, to_json};
+use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, LuaValue};
 use serde_json::Value;
 
 use super::bodies;
 use super::conditions::refuse_conditions;
-use super::keys::{consistency, json_line};
+use super::keys::consistency;
 use super::problem::Problem;
 use super::request::ApiRequest;
 
@@ -18,12 +19,17 @@ const LIBRARY_VERSION: HeaderName = HeaderName::from_static("cirrus-library-vers
 
 pub(super) async fn call(mut request: ApiRequest) -> Result<Response, Problem> {
     refuse_conditions(&request.headers)?;
-    let (consistency, values) = (consistency(&mut request.parameters)?.into(), arguments("body", &request.body)?);
+    let consistency = consistency(&mut request.parameters)?.into();
+    let values = request.parse_body(|body| arguments("body", body)).await?;
     let operation =
         CallRequest { consistency, request_id: request.request_id()?, ..call_request(&mut request, values)? };
     request.parameters.end()?;
+
+    let key = operation.key.clone();
     let answer = request.serve(operation).await?;
-    let result = json_line(&to_json(&answer.value.unwrap_or_else(LuaValue::nil)));
+
+    let value = answer.value.unwrap_or_else(LuaValue::nil);
+    let result = request.answer_json(routing_key(&key), value, to_json).await?;
     Ok(([(LIBRARY_VERSION, answer.library_version)], result).into_response())
 }
 

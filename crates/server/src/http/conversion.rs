@@ -31,15 +31,6 @@ impl AsRef<[u8]> for Counted {
 }
 
 impl Converter {
-    /// Runs a conversion whose result has about this size.
-    pub(super) async fn run<T: Send + 'static>(
-        &self,
-        bytes: usize,
-        convert: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<(T, Option<Permit>), Failure> {
-        self.frontend.convert_answer((&self.client, &self.user), bytes, convert).await
-    }
-
     /// Returns a message as text.
     pub(super) async fn text<M: prost::Message + 'static>(
         &self,
@@ -55,7 +46,8 @@ impl Converter {
         bytes: usize,
         convert: impl FnOnce() -> String + Send + 'static,
     ) -> Result<Bytes, Failure> {
-        let (text, _permit) = self.run(JSON_FACTOR * bytes, convert).await?;
+        let (text, _permit) =
+            self.frontend.convert_answer((&self.client, &self.user), JSON_FACTOR * bytes, convert).await?;
         Ok(Bytes::from_owner(Counted { text, _permit }))
     }
 }

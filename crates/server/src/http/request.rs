@@ -8,8 +8,8 @@ use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use axum::response::{IntoResponse as _, Response};
 use cirrus_frontend::{Frontend, Operation, RequestHead};
+use cirrus_proto::Failure;
 use cirrus_proto::v1::RequestId;
-use cirrus_proto::{Failure, Reason};
 use serde_json::Value;
 
 use super::conversion::Converter;
@@ -21,8 +21,6 @@ use super::problem::Problem;
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 const ACCESS_TOKEN: &str = "access_token";
-/// JSON takes up to about this many times its size once it is parsed.
-const PARSED_FACTOR: usize = 8;
 
 /// What a handler of the API gets.
 pub(super) struct ApiRequest {
@@ -88,15 +86,10 @@ impl ApiRequest {
     /// Parses the body. A large one is parsed on another thread, at the client's cost.
     pub(super) async fn parse_body<T: Send + 'static>(
         &self,
-        user: &[u8],
         parse: fn(&[u8]) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let (body, converter) = (self.body.clone(), self.converter(user));
-        let parsed = converter.run(PARSED_FACTOR * body.len(), move || parse(&body)).await;
-        // Nothing has been changed yet.
-        parsed
-            .map_err(|_| Failure::new(Reason::TooManyRequests, "the node has no room to parse the body at the moment"))?
-            .0
+        let body = self.body.clone();
+        self.frontend.parse_request(&self.head, body.len(), move || parse(&body)).await?
     }
 
     /// Returns an answer with one line of JSON.

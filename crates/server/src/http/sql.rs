@@ -25,7 +25,7 @@ pub(super) async fn execute(mut request: ApiRequest) -> Result<Response, Problem
     refuse_conditions(&request.headers)?;
     let database = database(&mut request)?;
     request.parameters.end()?;
-    let statements = request.parse_body(&database.user, |body| bodies::statements(bodies::parse_list(body)?)).await?;
+    let statements = request.parse_body(|body| bodies::statements(bodies::parse_list(body)?)).await?;
     let operation =
         SqlExecuteRequest { database: Some(database.clone()), statements, request_id: request.request_id()? };
     let answer = request.serve(operation).await?;
@@ -36,7 +36,7 @@ pub(super) async fn query(mut request: ApiRequest) -> Result<Response, Problem> 
     refuse_conditions(&request.headers)?;
     let (database, consistency) = (database(&mut request)?, consistency(&mut request.parameters)?.into());
     request.parameters.end()?;
-    let statements = request.parse_body(&database.user, |body| bodies::statements(bodies::parse_list(body)?)).await?;
+    let statements = request.parse_body(|body| bodies::statements(bodies::parse_list(body)?)).await?;
     let answer = request.serve(SqlQueryRequest { database: Some(database.clone()), statements, consistency }).await?;
     Ok(request.answer_json(&database.user, answer, |answer| results_to_json(&answer.results)).await?)
 }
@@ -45,7 +45,7 @@ pub(super) async fn batch(request: ApiRequest) -> Result<Response, Problem> {
     refuse_conditions(&request.headers)?;
     request.parameters.end()?;
     let parse = |body: &[u8]| bodies::parse_list::<Write>(body)?.into_iter().map(Write::into_message).collect();
-    let operations = request.parse_body(b"", parse).await?;
+    let operations = request.parse_body(parse).await?;
     let answer = request.serve(BatchRequest { operations, request_id: request.request_id()? }).await?;
     let convert = |answer: &BatchResponse| json!({ "results": answer.results.iter().map(written).collect::<Value>() });
     Ok(request.answer_json(b"", answer, convert).await?)

@@ -6,12 +6,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_frontend::SphivedbCall;
+use cirrus_frontend::{Frontend, RequestHead, SphivedbCall};
 use cirrus_limiter::Permit;
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::json_rpc::{Answer, Incoming};
 
-use crate::http::Received;
+/// A parsed request.
+pub(super) struct Batch {
+    pub(super) frontend: Arc<Frontend>,
+    pub(super) head: RequestHead,
+    pub(super) incoming: Arc<Incoming>,
+}
 
 /// The body of an answer, with the permits for its memory.
 struct Body {
@@ -26,11 +31,12 @@ impl AsRef<[u8]> for Body {
 }
 
 /// Returns the body of the answer. Fails if the node is too busy even for the first call.
-pub(super) async fn run(Received { frontend, head, body, .. }: Received) -> Result<Bytes, Failure> {
-    let (incoming, limit) = (Arc::new(Incoming::parse(&body)), frontend.sql_limits().reply_bytes);
-    drop(body);
+pub(super) async fn run(Batch { frontend, head, incoming }: Batch) -> Result<Bytes, Failure> {
+    let limit = frontend.sql_limits().reply_bytes;
     let (mut answers, mut permits, mut total_bytes, mut uncounted_bytes) = (Vec::new(), Vec::new(), 0, 0);
     for (nth, call) in incoming.calls().enumerate() {
+        // A call that is refused at once never waits, and there may be thousands of them.
+        tokio::task::consume_budget().await;
         if total_bytes >= limit {
             let text = format!(
                 "the call was not made: the batch's answers already take {total_bytes} bytes, and the limit is {limit}"

@@ -21,7 +21,9 @@ use axum::response::{IntoResponse, Response};
 use cirrus_frontend::MethodMetrics;
 use cirrus_proto::json::{VALUES_MAX, count_values};
 use cirrus_proto::{Failure, Reason};
+use cirrus_sql::json_rpc::Incoming;
 
+use self::batch::Batch;
 use crate::http::{Gateway, Received, Routes};
 
 /// Counts the requests that are refused as a whole. The frontend counts each call under the same name.
@@ -55,15 +57,18 @@ async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Respo
     }
 }
 
-async fn receive(endpoint: &Endpoint, request: Request) -> Result<Received, Failure> {
-    let received = endpoint.gateway.receive(request, |_| endpoint.body_bytes_max).await?;
-    if count_values(&received.body) > VALUES_MAX {
-        return Err(Failure::new(
-            Reason::ValueTooLarge,
-            format!("the body has more than {VALUES_MAX} values, the limit"),
-        ));
+async fn receive(endpoint: &Endpoint, request: Request) -> Result<Batch, Failure> {
+    let Received { frontend, head, body, .. } = endpoint.gateway.receive(request, |_| endpoint.body_bytes_max).await?;
+    let incoming = frontend.parse_request(&head, body.len(), move || parse(&body)).await??;
+    Ok(Batch { frontend, head, incoming: Arc::new(incoming) })
+}
+
+fn parse(body: &[u8]) -> Result<Incoming, Failure> {
+    if count_values(body) > VALUES_MAX {
+        let problem = format!("the body has more than {VALUES_MAX} values, the limit");
+        return Err(Failure::new(Reason::ValueTooLarge, problem));
     }
-    Ok(received)
+    Ok(Incoming::parse(body))
 }
 
 fn status_of(failure: &Failure) -> StatusCode {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use cirrus_proto::codec::framing;
 use cirrus_proto::v1::access_client::AccessClient;
 use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::sql_client::SqlClient;
@@ -180,4 +181,54 @@ async fn a_user_whose_pages_have_all_its_subscriptions_can_still_write() {
     let (refused, _, _open) = futures::future::select_all(pages).await;
     assert!(refused.contains("subscriptions over HTTP"), "{refused}");
     assert!(node.http(&ada, "PUT /v1/keys/ada", "v").await.starts_with("HTTP/1.0 200"));
+}
+
+impl Node {
+    async fn cpu_percent(&self, user: &str) -> f64 {
+        let request = as_node(v1::GetUsageRequest { user: user.to_owned().into() });
+        let usage = AccessClient::new(self.channel.clone()).get_usage(request).await.unwrap().into_inner();
+        usage.users.iter().map(|user| user.cpu_percent).sum()
+    }
+}
+
+/// All of these requests name Bob, whom their tokens do not reach, so nothing but their parsing can cost anything.
+#[tokio::test(flavor = "multi_thread")]
+async fn parsing_a_large_request_is_charged_to_its_sender_in_every_protocol() {
+    let node = Node::with_accounts(ServerConfig::default()).await;
+
+    let numbers = "1,".repeat(20_000);
+    let semicolons = ";".repeat(20_000);
+    let stored = format!(r#"{{"type":"store_sql","sql_id":1,"sql":"{semicolons}"}}"#);
+    let sequences = r#",{"type":"sequence","sql_id":1}"#.repeat(3);
+    let over_http = [
+        ("call", "POST /v1/call/app.f?key=bob", format!("[[{numbers}1]]")),
+        ("sql", "POST /v1/sql/bob/notes/query", format!(r#"{{"sql":"SELECT 1","parameters":[{numbers}1]}}"#)),
+        ("sphivedb", "POST /sphivedb", sphivedb_call("bob", &semicolons.repeat(2))),
+        ("libsql", "POST /v1/libsql/bob/notes/v3/pipeline", format!(r#"{{"requests":[{stored}{sequences}]}}"#)),
+    ];
+    for (sender, target, body) in over_http {
+        let token = node.token("shop", sender).await.token;
+        let answer = node.http(&token, target, &body).await;
+        assert!(node.cpu_percent(sender).await > 0.0, "{target} was free: {answer}");
+    }
+
+    let call = v1::CallRequest {
+        procedure: "app.f".into(),
+        key: "bob".into(),
+        args: vec![Default::default(); 20_000],
+        ..Default::default()
+    };
+    let put = v1::PutRequest { key: "bob".into(), value: numbers.into(), ..Default::default() };
+    let in_pipeline = v1::PipelineRequest { id: 1, request: Some(v1::pipeline_request::Request::Put(put)) };
+    let over_grpc = [
+        ("unary", "cirrus.v1.Procedures/Call", framing::encode(&call).unwrap()),
+        ("stream", "cirrus.v1.KeyValue/Pipeline", framing::encode(&in_pipeline).unwrap()),
+    ];
+    for (sender, path, message) in over_grpc {
+        let token = node.token("shop", sender).await.token;
+        let answer = node.grpc(Some(&token), path, tonic::body::Body::new(http_body_util::Full::new(message))).await;
+        assert!(node.cpu_percent(sender).await > 0.0, "{path} was free: {answer}");
+    }
+
+    assert!(node.cpu_percent("bob").await <= 0.0);
 }

@@ -68,7 +68,7 @@ async fn dispatch(method: Method, mut request: ApiRequest) -> Result<Response, F
 }
 
 async fn pipeline(request: &ApiRequest, database: SqlDatabase) -> Result<Response, Failure> {
-    let PipelineRequest { baton, requests } = request.parse_body(&database.user, parse).await?;
+    let PipelineRequest { baton, requests } = request.parse_body(parse).await?;
     let (mut stream, mut results) = (Stream::open(request, database.clone(), baton).await?, Vec::new());
     stream.is_version_2 = request.uri.path().ends_with("v2/pipeline");
     for one in requests {
@@ -82,7 +82,7 @@ async fn pipeline(request: &ApiRequest, database: SqlDatabase) -> Result<Respons
 
 /// The baton comes first and has the state after the batch, so the batch runs before anything is sent.
 async fn cursor(request: &ApiRequest, database: SqlDatabase) -> Result<Response, Failure> {
-    let CursorRequest { baton, batch } = request.parse_body(&database.user, parse).await?;
+    let CursorRequest { baton, batch } = request.parse_body(parse).await?;
     let mut stream = Stream::open(request, database.clone(), baton).await?;
     let entries = stream.batch(batch).await?.into_entries();
     respond(request, &database, &stream, None, entries).await

@@ -1,8 +1,10 @@
 //! A Hrana stream: a connection, and the SQL texts that its client has stored. All of it is in the baton.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
 
-use cirrus_frontend::BatonKeys;
+use cirrus_frontend::{BatonKeys, LARGE_REQUEST_BYTES};
 use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::{SqlConnection, SqlDatabase, SqlNamedParameter, SqlRunRequest, SqlRunResponse, SqlStatement};
 use cirrus_proto::{Failure, Reason};
@@ -82,6 +84,8 @@ impl<'r> Stream<'r> {
     }
 
     pub(super) async fn answer(&mut self, request: Request) -> Result<Response, Failure> {
+        // Some requests never wait, and there may be a hundred thousand of them.
+        tokio::task::consume_budget().await;
         self.answer_bytes += STATEMENT_BYTES / 8;
         Ok(match request {
             _ if self.is_closed => return Err(Failure::invalid_field("requests", "the stream is closed")),
@@ -95,10 +99,7 @@ impl<'r> Stream<'r> {
             Request::Execute { stmt } => Response::Execute { result: self.execute(stmt).await? },
             Request::Batch { batch } => Response::Batch { result: self.batch(batch).await? },
             Request::Sequence(text) => {
-                for sql in statements(&self.text(text)?) {
-                    let text = Text { sql: Some(sql.to_owned()), sql_id: None };
-                    self.execute(Statement { text, args: None, named_args: None, want_rows: Some(false) }).await?;
-                }
+                self.sequence(text).await?;
                 Response::Sequence
             }
             Request::Describe(text) => {
@@ -122,6 +123,22 @@ impl<'r> Stream<'r> {
             }
             Request::GetAutocommit => Response::GetAutocommit { is_autocommit: self.is_autocommit() },
         })
+    }
+
+    async fn sequence(&mut self, text: Text) -> Result<(), Failure> {
+        let script: Arc<str> = self.text(text)?.into();
+
+        // A small stored text that is used again and again is as much work as a large one.
+        let bytes = script.len().max(self.used_bytes.min(LARGE_REQUEST_BYTES));
+        let to_split = script.clone();
+        let ranges =
+            self.http.frontend.parse_request(&self.http.head, bytes, move || statement_ranges(&to_split)).await?;
+
+        for range in ranges {
+            let text = Text { sql: Some(script[range].to_owned()), sql_id: None };
+            self.execute(Statement { text, args: None, named_args: None, want_rows: Some(false) }).await?;
+        }
+        Ok(())
     }
 
     pub(super) async fn batch(&mut self, batch: Batch) -> Result<BatchResult, Failure> {
@@ -256,6 +273,15 @@ impl<'r> Stream<'r> {
         stored.insert(id, sql);
         Ok(())
     }
+}
+
+/// Returns where a script's statements are. There may be a million, and copies of them would take long to free.
+fn statement_ranges(script: &str) -> Vec<Range<usize>> {
+    let range_of = |statement: &str| {
+        let start = statement.as_ptr().addr() - script.as_ptr().addr();
+        start..start + statement.len()
+    };
+    statements(script).into_iter().map(range_of).collect()
 }
 
 fn looks_ahead(condition: &Condition, index: usize) -> bool {
