@@ -158,17 +158,17 @@ fn what_is_useful_is_allowed() {
     assert_eq!(highlighted.rows, [[Cell::Text("the quick [brown] fox".to_owned())]]);
 }
 
-/// SQLite searches all names for each one that is bound, and all of these are at the end of its list.
+/// SQLite compares names 450 million times for this. One value is missing, which only shows once all others are bound.
 #[test]
 fn binding_many_named_parameters_is_stopped() {
     let names: Vec<String> = (1..=30_000).map(|number| format!("?{number:025}")).collect();
-    let last = names[names.len() - 1].clone();
+    let values = names[1..].iter().map(|name| (name.clone(), Cell::Null)).collect();
     let statement = Statement {
-        parameters: Parameters::Named(vec![(last, Cell::Null); 200_000]),
+        parameters: Parameters::Named(values),
         ..Statement::new(format!("SELECT 1 WHERE 0 AND 1 IN ({})", names.join(",")))
     };
 
-    let mut shard = Shard::with_limits(SqlLimits { cpu_ms: 500, ..AMPLE });
+    let mut shard = Shard::with_limits(SqlLimits { cpu_ms: 200, ..AMPLE });
     let failure = shard.execute(&book(), &[statement]).unwrap_err();
     assert_eq!(failure.reason, Reason::SqlTimeout, "{failure}");
 }
