@@ -20,7 +20,7 @@ import time
 import generators
 
 # A script may hold its shard for a second.
-WAIT_MAX_S = {"sql": 0.3, "redis": 0.3, "lua": 1.5}
+WAIT_MAX_S = {"sql": 0.3, "redis": 0.3, "parsing": 0.3, "lua": 1.5}
 TIMEOUT_S = 60
 PAUSE_S = 0.005
 # Where `cirrus dev` puts its first node's ports.
@@ -56,7 +56,11 @@ def send_http(base_port, method, path, body):
         connection.request(method, path, body)
         response = connection.getresponse()
         text = response.read().decode(errors="replace")
-    return "OK" if response.status < 300 else re.search(r'"reason":\s*"(\w+)"', text)[1]
+    if response.status < 300:
+        return "OK"
+    # libSQL's protocol has errors of its own, with a code instead of a reason.
+    field = "code" if path.startswith("/v1/libsql/") else "reason"
+    return re.search(rf'"{field}":\s*"(\w+)"', text)[1]
 
 
 def read_reply(stream):
@@ -84,6 +88,8 @@ def attack(base_port, kind, seed):
     if kind == "sql":
         bodies = [json.dumps([{"sql": statement} for statement in request]) for request in requests]
         return [send_http(base_port, "POST", f"/v1/sql/mallory/d{seed}/execute", body) for body in bodies]
+    if kind == "parsing":
+        return [send_http(base_port, "POST", path, json.dumps(value)) for path, value in requests]
 
     answers = []
     with socket.create_connection(("127.0.0.1", base_port + REDIS_PORT_OFFSET), TIMEOUT_S) as connection:

@@ -11,6 +11,8 @@ SQL_SELECTS = [
     "SELECT * FROM(@)", "@ UNION ALL SELECT 1", "@ UNION SELECT 1", "SELECT max(x) OVER() x FROM(@)", "SELECT x FROM(@) WHERE x>1",
     "SELECT x FROM t0 WHERE x IN(@)", "SELECT x FROM(@) GROUP BY x", "SELECT x FROM(@) JOIN t0 USING(x)",
 ]
+# What a node must read past, to find out what kind of statement it has.
+SQL_PADDINGS = [";", " ", "/**/", "--\n", "\ufeff", "pragma a;", "pragma(", "''", "a"]
 
 LUA_OPERANDS = ["(@)", "f(@)", "a[@]", "({@})", "(`{ @ }`)", "(function() return @ end)", "(if @ then a else b)", "(not @)"]
 LUA_LINKS = [".b", "[1]", "()", ":m()", "''", "+a", "+1", "..a", " and a", " or 1", "<a", "==a"]
@@ -53,6 +55,28 @@ def sql(random):
         setup.append(f"CREATE TABLE t{at + 1}(x)")
         setup.append(f"CREATE TRIGGER r{at} AFTER INSERT ON t{at} BEGIN INSERT INTO t{at + 1} {query}; END")
     return [setup, ["INSERT INTO t0 VALUES (3)"]]
+
+
+def parsing(random):
+    """Returns HTTP requests whose work lies in reading them. Each is a path and a value for its JSON body."""
+    padding = random.choice(SQL_PADDINGS)
+    padded = padding * (random.choice([4000, 400_000]) // len(padding)) + " SELECT 1"
+    copies = 2_000_000 // len(padded)
+    stored = {"type": "store_sql", "sql_id": 1, "sql": padded}
+    uses = [{"type": random.choice(["sequence", "describe"]), "sql_id": 1}] * 30
+
+    width = random.choice([1000, 32_000])
+    names = [f"?{number:020}" for number in range(1, width + 1)]
+    with_names = {"sql": f"SELECT 1 WHERE 0 AND 1 IN ({','.join(names)})", "parameters": dict.fromkeys(names, 1)}
+
+    requests = [
+        ("/v1/sql/mallory/padded/execute", [{"sql": padded}] * copies),
+        ("/v1/libsql/mallory/padded/v3/pipeline", {"requests": [stored, *uses]}),
+        ("/v1/libsql/mallory/padded/v3/pipeline", {"requests": [{"type": "get_autocommit"}] * (3 * width)}),
+        ("/v1/sql/mallory/padded/execute", [with_names]),
+        ("/v1/call/missing.procedure?key=mallory", [{f"k{number}": 1 for number in range(7 * width)}]),
+    ]
+    return random.sample(requests, 2)
 
 
 def lua(random):
