@@ -1,5 +1,9 @@
 """Generates requests that are deep, wide or both. In a template, `@` stands for what is put inside it."""
 
+import json
+
+# A node closes the connection if a body is larger than 4 MiB.
+BODY_BYTES_MAX = 3_900_000
 SQL_BYTES_MAX = 1_000_000
 LUA_BYTES_MAX = 250_000
 
@@ -60,8 +64,8 @@ def sql(random):
 def parsing(random):
     """Returns HTTP requests whose work lies in reading them. Each is a path and a value for its JSON body."""
     padding = random.choice(SQL_PADDINGS)
-    padded = padding * (random.choice([4000, 400_000]) // len(padding)) + " SELECT 1"
-    copies = 2_000_000 // len(padded)
+    padded = padding * (random.choice([4000, 400_000]) // len(padding.encode())) + " SELECT 1"
+    copies = BODY_BYTES_MAX // len(json.dumps(padded))
     stored = {"type": "store_sql", "sql_id": 1, "sql": padded}
     uses = [{"type": random.choice(["sequence", "describe"]), "sql_id": 1}] * 30
 
