@@ -133,6 +133,15 @@ impl Reply {
         }
     }
 
+    /// Returns the total length of the bulk strings, which is a lower bound for the reply in RESP. They may all share their memory, so a
+    /// reply that was quick to build can take a hundred megabytes to encode.
+    pub(crate) fn bulk_bytes(&self) -> usize {
+        match self {
+            Reply::Bulk(bytes) => bytes.len(),
+            other => other.elements().iter().map(Reply::bulk_bytes).sum(),
+        }
+    }
+
     /// Returns the reply in RESP.
     pub fn to_bytes(&self, resp3: bool) -> Bytes {
         let mut out = Vec::with_capacity(32);

@@ -222,6 +222,13 @@ fn script_id(spec: &Spec, words: &[Bytes]) -> Option<Vec<u8>> {
     }
 }
 
+fn check_reply_bytes(bytes: usize, limits: &Limits) -> Result<()> {
+    if bytes > limits.call_reply_bytes {
+        return Err(Failure::too_large(Reason::ResultTooLarge, "reply", bytes, limits.call_reply_bytes).into());
+    }
+    Ok(())
+}
+
 fn aborted(reply: &Reply, unit: &RedisUnit) -> RedisResult {
     RedisResult { replies: vec![reply.to_bytes(unit.resp3)], is_aborted: true, wait: None }
 }
@@ -249,11 +256,12 @@ impl Unit<'_> {
                 Err(error @ Error::Reply(_)) => error.into(),
                 outcome => outcome?,
             };
-            let (reply, limit) = (reply.to_bytes(self.unit.resp3), cx.tx.limits().call_reply_bytes);
+
+            // Encoding cannot be stopped either, so it only begins if the strings fit.
+            check_reply_bytes(bytes + reply.bulk_bytes(), cx.tx.limits())?;
+            let reply = reply.to_bytes(self.unit.resp3);
             bytes += reply.len();
-            if bytes > limit {
-                return Err(Failure::too_large(Reason::ResultTooLarge, "reply", bytes, limit).into());
-            }
+            check_reply_bytes(bytes, cx.tx.limits())?;
             replies.push(reply);
         }
         Ok(RedisResult { replies, is_aborted: false, wait: cx.wait.take() })

@@ -9,7 +9,7 @@ use cirrus_engine::{AnyKey, MemoryView, ShardHead, Transaction};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{RedisExecuteRequest, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
-use cirrus_redis::{Context, Pace, Reply, Result, Runner, ScriptOwner, Scripts, Spec, TimeLimit, table};
+use cirrus_redis::{Context, Pace, Reply, Result, Runner, ScriptOwner, Scripts, Spec, TimeLimit, request, table};
 
 /// A clock that advances only when it is asked.
 struct ChecksLeft(Cell<usize>);
@@ -99,5 +99,18 @@ fn a_command_with_many_words_leaves_a_shared_thread_before_it_is_split() {
 
         let response = runner.run(&request, transaction, &AnyKey, Pace::Patient).unwrap();
         assert!(response.results[0].replies[0].starts_with(b"-ERR Protocol error"), "{response:?}");
+    });
+}
+
+/// The size in the error lacks the framing of RESP, so it was known before the encoding.
+#[test]
+fn a_reply_that_is_far_too_large_is_refused_before_it_is_encoded() {
+    let words = ["MGET", "text", "text", "text", "text", "text", "text"];
+    let unit = RedisUnit { commands: request::to_bytes(&words), ..Default::default() };
+    let request = RedisExecuteRequest { key: "text".into(), units: vec![unit], ..Default::default() };
+    after(&[format!("SET text {}", "a".repeat(1_000_000))], |transaction| {
+        let response = Runner::<NoScripts>::default().run(&request, transaction, &AnyKey, Pace::Patient).unwrap();
+        let error = String::from_utf8_lossy(&response.results[0].replies[0]);
+        assert!(error.starts_with("-ERR RESULT_TOO_LARGE") && error.contains("6000000 "), "{error}");
     });
 }
