@@ -29,6 +29,41 @@ HTTP_PORT_OFFSET = 81
 
 
 @dataclasses.dataclass
+class MachineTimes:
+    """How the machine's processors, together, have spent their time. It tells a busy node from a slow disk or host."""
+
+    working_s: float = 0
+    waiting_for_disk_s: float = 0
+    stolen_s: float = 0
+
+    @classmethod
+    def now(cls):
+        with open("/proc/stat") as file:
+            ticks = [int(field) for field in file.readline().split()[1:9]]
+        user, nice, system, _idle, iowait, irq, softirq, steal = (count / os.sysconf("SC_CLK_TCK") for count in ticks)
+        return cls(user + nice + system + irq + softirq, iowait, steal)
+
+    def since(self, earlier):
+        return MachineTimes(
+            self.working_s - earlier.working_s,
+            self.waiting_for_disk_s - earlier.waiting_for_disk_s,
+            self.stolen_s - earlier.stolen_s,
+        )
+
+
+@dataclasses.dataclass
+class Wait:
+    duration_s: float = 0
+    machine: MachineTimes = dataclasses.field(default_factory=MachineTimes)
+
+    def __str__(self):
+        return (
+            f"{self.duration_s:.3f} s, in which the processors worked for {self.machine.working_s:.2f} s, waited for the disk for "
+            f"{self.machine.waiting_for_disk_s:.2f} s, and lost {self.machine.stolen_s:.2f} s to other virtual machines"
+        )
+
+
+@dataclasses.dataclass
 class Tally:
     answers: collections.Counter = dataclasses.field(default_factory=collections.Counter)
     worst_wait_s: float = 0
@@ -100,16 +135,19 @@ def attack(base_port, kind, seed):
     return answers
 
 
-def worst_wait_s(base_port, running_attack):
+def worst_wait(base_port, running_attack):
     """Writes another user's key until the attack has ended, and once more."""
-    worst = 0
+    worst = Wait()
     while True:
         is_last = running_attack.done()
+        machine_before = MachineTimes.now()
         began = time.monotonic()
         answer = send_http(base_port, "PUT", "/v1/keys/bystander", "1")
         if answer != "OK":
             raise ConnectionError(f"the other user got {answer}")
-        worst = max(worst, time.monotonic() - began)
+        duration_s = time.monotonic() - began
+        if duration_s > worst.duration_s:
+            worst = Wait(duration_s, MachineTimes.now().since(machine_before))
         if is_last:
             return worst
         time.sleep(PAUSE_S)
@@ -122,14 +160,16 @@ def run_rounds(arguments, attacker):
         for kind, tally in tallies.items():
             running_attack = attacker.submit(attack, arguments.base_port, kind, seed)
             try:
-                wait_s = worst_wait_s(arguments.base_port, running_attack)
+                wait = worst_wait(arguments.base_port, running_attack)
                 tally.answers.update(running_attack.result())
             except (OSError, http.client.HTTPException) as error:
                 sys.exit(f"FAILED: the node stopped serving during {kind} with seed {seed}: {error!r}")
             if tally.answers["QUARANTINED"]:
                 sys.exit(f"FAILED: {kind} with seed {seed} has crashed or stalled, so the node restarts")
-            if wait_s > tally.worst_wait_s:
-                tally.worst_wait_s = wait_s
+            if wait.duration_s > WAIT_MAX_S[kind]:
+                print(f"{kind} with seed {seed}: the other user waited {wait}", flush=True)
+            if wait.duration_s > tally.worst_wait_s:
+                tally.worst_wait_s = wait.duration_s
                 tally.worst_seed = seed
         if time.monotonic() >= ends:
             return tallies
