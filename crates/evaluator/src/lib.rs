@@ -39,7 +39,6 @@ pub use erasures::Erasures;
 pub use evaluators::{EvaluatorSettings, Evaluators};
 pub use governor::SuspensionSettings;
 pub use page_sweep::sweep_pages;
-pub use pool::{FairPermit, FairSemaphore};
 pub use reads::{KillOnDrop, ReadOutcome};
 pub use reads::{await_consistency, check_user, export_database};
 pub use rights::{Rights, RightsSettings};

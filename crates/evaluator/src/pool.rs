@@ -1,62 +1,17 @@
 //! A pool for reads that block or need a lot of processor time. They run on blocking threads, outside the shards' executors.
 
 use cirrus_machine::threads;
-use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use tokio::time::Instant;
 
+use cirrus_limiter::FairSemaphore;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Shard, SnapshotView};
 use cirrus_storage::ShardState;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Number of concurrent reads for each core. With two, another read can use the core while one waits for the disk.
 const READS_PER_CORE: usize = 2;
-
-/// A pool's permits. Anybody may take the first half of them. Beyond that, each user gets one at a time, so that no user takes all.
-pub struct FairSemaphore {
-    all: Arc<Semaphore>,
-    reserved: usize,
-    /// For each user with a read that waits for a reserved permit or has one, the right to it.
-    users: Mutex<BTreeMap<Vec<u8>, Weak<Semaphore>>>,
-}
-
-/// One of the permits of a [`FairSemaphore`]. Dropping it gives it back.
-pub struct FairPermit {
-    _permit: OwnedSemaphorePermit,
-    _right: Option<OwnedSemaphorePermit>,
-}
-
-impl FairSemaphore {
-    /// Creates a semaphore with this many permits.
-    pub fn new(count: usize) -> Self {
-        FairSemaphore { all: Arc::new(Semaphore::new(count)), reserved: count / 2, users: Mutex::default() }
-    }
-
-    /// Waits for a permit. A future that is no longer polled keeps the one that it is given.
-    ///
-    /// # Errors
-    /// INTERNAL if a semaphore was closed, which nothing does.
-    pub async fn acquire(&self, user: &[u8]) -> Result<FairPermit, Failure> {
-        let mut right = None;
-        if self.all.available_permits() <= self.reserved {
-            right = Some(self.right_of(user).acquire_owned().await.map_err(Failure::internal)?);
-        }
-        let permit = self.all.clone().acquire_owned().await.map_err(Failure::internal)?;
-        Ok(FairPermit { _permit: permit, _right: right })
-    }
-
-    fn right_of(&self, user: &[u8]) -> Arc<Semaphore> {
-        let mut users = self.users.lock();
-        users.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
-            users.retain(|_, right| right.strong_count() > 0);
-            let right = Arc::new(Semaphore::new(1));
-            users.insert(user.to_vec(), Arc::downgrade(&right));
-            right
-        })
-    }
-}
 
 /// Limits the concurrent reads of one kind. Keeps the objects that they need (`T`), for example Luau runtimes, so that later reads can
 /// reuse them.
@@ -130,20 +85,5 @@ impl<T: Send + 'static> ReadPool<T> {
             outcome
         });
         answered.await.map_err(|error| Failure::internal(format!("a {what}: {error}")))?
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures::FutureExt as _;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn one_user_does_not_take_all_permits() {
-        let permits = FairSemaphore::new(4);
-        let ada: Vec<_> = (0..10).filter_map(|_| permits.acquire(b"ada").now_or_never()).collect();
-        assert_eq!(ada.len(), 3);
-        assert!(permits.acquire(b"bob").now_or_never().is_some());
     }
 }

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use cirrus_evaluator::{Evaluators, FairSemaphore};
-use cirrus_limiter::Limiter;
+use cirrus_evaluator::Evaluators;
+use cirrus_limiter::{FairSemaphore, Limiter};
 use cirrus_machine::threads;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::{Failure, Reason};

@@ -16,13 +16,16 @@
 //! | third to tenth | 8 to 1 | 1 each | the reserve |
 //!
 //! What nobody gives back, such as a cursor, cannot have a permit. A [`FairCache`] keeps it, and evicts from the tenant who has most.
+//! Work that should wait instead of being refused takes its permit from a [`FairSemaphore`].
 
 mod cache;
 mod holdings;
 mod limiter;
+mod semaphore;
 mod shares;
 mod tenant;
 
 pub use cache::FairCache;
 pub use limiter::{Limiter, Permit, Reservation, SteppedAside};
+pub use semaphore::{FairPermit, FairSemaphore};
 pub use tenant::Tenant;

@@ -1,0 +1,67 @@
+//! A semaphore for short work, such as a read on another thread, which should wait for its turn instead of being refused.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use cirrus_proto::Failure;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// A pool's permits. Anybody may take the first half of them. Beyond that, each user gets one at a time, so that no user takes all.
+pub struct FairSemaphore {
+    all: Arc<Semaphore>,
+    reserved: usize,
+    /// For each user who waits for a reserved permit or has one, the right to it.
+    users: Mutex<BTreeMap<Vec<u8>, Weak<Semaphore>>>,
+}
+
+/// One of the permits of a [`FairSemaphore`]. Dropping it gives it back.
+pub struct FairPermit {
+    _permit: OwnedSemaphorePermit,
+    _right: Option<OwnedSemaphorePermit>,
+}
+
+impl FairSemaphore {
+    /// Creates a semaphore with this many permits.
+    pub fn new(count: usize) -> Self {
+        FairSemaphore { all: Arc::new(Semaphore::new(count)), reserved: count / 2, users: Mutex::default() }
+    }
+
+    /// Waits for a permit. A future that is no longer polled keeps the one that it is given.
+    ///
+    /// # Errors
+    /// INTERNAL if a semaphore was closed, which nothing does.
+    pub async fn acquire(&self, user: &[u8]) -> Result<FairPermit, Failure> {
+        let mut right = None;
+        if self.all.available_permits() <= self.reserved {
+            right = Some(self.right_of(user).acquire_owned().await.map_err(Failure::internal)?);
+        }
+        let permit = self.all.clone().acquire_owned().await.map_err(Failure::internal)?;
+        Ok(FairPermit { _permit: permit, _right: right })
+    }
+
+    fn right_of(&self, user: &[u8]) -> Arc<Semaphore> {
+        let mut users = self.users.lock();
+        users.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
+            users.retain(|_, right| right.strong_count() > 0);
+            let right = Arc::new(Semaphore::new(1));
+            users.insert(user.to_vec(), Arc::downgrade(&right));
+            right
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn one_user_does_not_take_all_permits() {
+        let permits = FairSemaphore::new(4);
+        let ada: Vec<_> = (0..10).filter_map(|_| permits.acquire(b"ada").now_or_never()).collect();
+        assert_eq!(ada.len(), 3);
+        assert!(permits.acquire(b"bob").now_or_never().is_some());
+    }
+}
