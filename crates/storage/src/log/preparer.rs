@@ -3,6 +3,7 @@
 //! It works in steps, and each step is durable before the next one begins, so a power cut never leaves a gap between segments.
 
 use std::collections::VecDeque;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -56,14 +57,8 @@ impl Preparer {
         }
         let (requests, received) = channel();
         let (reply, prepared) = channel();
-        let serve = move || {
-            for request in received {
-                if let Some(file) = files.serve(request) {
-                    // If this fails, the log is being closed, and nobody is waiting for the answer.
-                    drop(reply.send(file));
-                }
-            }
-        };
+        // If sending fails, the log is being closed, and nobody is waiting for the answer.
+        let serve = move || files.serve_all(&received, |file| drop(reply.send(file)));
         let thread = threads::spawn("cirrus-log-files", serve)
             .map_err(|error| StorageError::Failed(format!("start the log's file thread: {error}")))?;
         let worker = Worker::Thread { requests: Some(requests), prepared, thread: Some(thread) };
@@ -97,7 +92,10 @@ impl Preparer {
         match &mut self.worker {
             // If this fails, the thread has panicked, which the next `receive` reports.
             Worker::Thread { requests, .. } => drop(requests.as_ref().map(|requests| requests.send(request))),
-            Worker::Writer { files, prepared } => prepared.extend(files.serve(request)),
+            Worker::Writer { files, prepared } => {
+                prepared.extend(files.serve(request));
+                while files.put_away_oldest().is_continue() {}
+            }
         }
     }
 
@@ -132,18 +130,41 @@ struct SpareFiles {
 }
 
 impl SpareFiles {
-    /// Carries out a request. Returns the prepared segment if one was requested.
+    /// Serves requests until the log is closed, and puts freed segments away in between.
+    ///
+    /// A purge frees many segments at once, and a file system that discards their blocks needs 10 ms or more to remove each. All shards'
+    /// writes may be waiting for the next segment meanwhile, so that request goes first.
+    fn serve_all(&mut self, requests: &Receiver<Request>, mut deliver: impl FnMut(Prepared)) {
+        while let Ok(request) = requests.recv() {
+            let mut next = Some(request);
+            loop {
+                if let Some(request) = next {
+                    self.serve(request).into_iter().for_each(&mut deliver);
+                } else if self.put_away_oldest().is_break() {
+                    break;
+                }
+                next = requests.try_recv().ok();
+            }
+        }
+    }
+
+    /// Returns the prepared segment if one was requested. A freed segment is only queued.
     fn serve(&mut self, request: Request) -> Option<Prepared> {
         match request {
             Request::Prepare { number } => Some(self.prepare(number)),
             Request::Retire { number, file } => {
-                self.retire(number, file);
+                self.retired.push_back((number, file));
                 None
             }
         }
     }
 
     fn prepare(&mut self, number: u64) -> Prepared {
+        if self.spares.is_empty() {
+            // Recycling a freed segment is much faster than filling a new file. If there is none, a new file does.
+            let _ = self.put_away_oldest();
+        }
+
         let Some(spare) = self.spares.pop_front() else {
             return create(&*self.disk, &self.directory, number, self.segment_bytes);
         };
@@ -153,16 +174,16 @@ impl SpareFiles {
         open(&*self.disk, &path)
     }
 
-    /// Recycles or removes a freed segment. A failure only wastes disk space, so the thread tries again when the next segment is freed.
-    fn retire(&mut self, number: u64, file: Arc<dyn DiskFile>) {
-        self.retired.push_back((number, file));
-        while let Some((number, file)) = self.retired.pop_front() {
-            if let Err(error) = self.put_away(number, &file) {
-                tracing::warn!(%error, "a freed segment of the log stays for now");
-                self.retired.push_front((number, file));
-                return;
-            }
+    /// Recycles or removes the oldest freed segment. Breaks if there is none, or after a failure. That only wastes disk space, so the thread
+    /// tries again after the next request.
+    fn put_away_oldest(&mut self) -> ControlFlow<()> {
+        let Some((number, file)) = self.retired.pop_front() else { return ControlFlow::Break(()) };
+        if let Err(error) = self.put_away(number, &file) {
+            tracing::warn!(%error, "a freed segment of the log stays for now");
+            self.retired.push_front((number, file));
+            return ControlFlow::Break(());
         }
+        ControlFlow::Continue(())
     }
 
     fn put_away(&mut self, number: u64, file: &Arc<dyn DiskFile>) -> Result<(), StorageError> {
@@ -234,20 +255,43 @@ mod tests {
         assert!(!path_of(directory.path(), 1, SEGMENT).exists());
     }
 
+    /// Serves a purge of segments 1 to 5 that is followed by a request for segment 6.
+    fn serve_purge(directory: &Path, deliver: impl FnMut(Prepared)) {
+        let (requests, received) = channel();
+        for number in 1..=5 {
+            requests.send(Request::Retire { number, file: segment(directory, number) }).unwrap();
+        }
+        requests.send(Request::Prepare { number: 6 }).unwrap();
+        drop(requests);
+
+        let mut files = SpareFiles {
+            disk: Arc::new(SystemDisk),
+            directory: directory.to_owned(),
+            segment_bytes: BYTES,
+            spares: VecDeque::new(),
+            retired: VecDeque::new(),
+        };
+        files.serve_all(&received, deliver);
+    }
+
     #[test]
     fn freed_files_are_used_again_and_few_are_kept() {
         let directory = tempfile::tempdir().unwrap();
-        let mut preparer = start(directory.path());
-        for number in 1..=4 {
-            preparer.retire(number, segment(directory.path(), number));
-        }
-        let next = preparer.take(5).unwrap();
         let mut read = [0; 14];
-        next.read_exact_at(&mut read, 0).unwrap();
+        serve_purge(directory.path(), |next| next.unwrap().read_exact_at(&mut read, 0).unwrap());
+
         assert_eq!(&read, b"what was there");
-        drop(preparer);
-        assert_eq!(list(&SystemDisk, directory.path(), SEGMENT).unwrap(), [5]);
-        assert_eq!(list(&SystemDisk, directory.path(), SPARE).unwrap(), [2]);
+        assert_eq!(list(&SystemDisk, directory.path(), SEGMENT).unwrap(), [6]);
+        assert_eq!(list(&SystemDisk, directory.path(), SPARE).unwrap(), [2, 3]);
+    }
+
+    #[test]
+    fn the_writer_does_not_wait_for_the_removal_of_freed_files() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut segments_at_delivery = Vec::new();
+        serve_purge(directory.path(), |_| segments_at_delivery = list(&SystemDisk, directory.path(), SEGMENT).unwrap());
+
+        assert_eq!(segments_at_delivery, [2, 3, 4, 5, 6]);
     }
 
     #[test]
