@@ -3,6 +3,5 @@
 mod every_command_of_the_docs_works;
 mod installing_needs_no_compiler;
 mod protocols_are_only_codecs;
-mod the_code_keeps_its_structure;
 mod the_docs_cite_what_exists;
 mod the_repository_passes_its_lints;

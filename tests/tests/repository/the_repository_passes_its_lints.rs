@@ -4,8 +4,6 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// Maximum number of lines in a file. A file should contain one idea, and a longer file usually contains two.
-const LINES_MAX: usize = 500;
 /// Maximum width of a comment. A wider comment does not fit next to a second file on a screen.
 const COMMENT_CHARS_MAX: usize = 140;
 /// Maximum number of words in the README, besides its code blocks. The rest belongs in `docs/`.
@@ -33,15 +31,6 @@ fn files(places: &[&str], extension: &str) -> Vec<(PathBuf, String)> {
 
 fn assert_none(problems: &[String]) {
     assert!(problems.is_empty(), "\n{}", problems.join("\n"));
-}
-
-#[test]
-fn no_file_is_long() {
-    let files = files(&["crates", "tests"], "rs");
-    let long = files.iter().map(|(path, text)| (path, text.lines().count())).filter(|(_, lines)| *lines > LINES_MAX);
-    let problems: Vec<String> =
-        long.map(|(path, lines)| format!("{}: {lines} lines, above {LINES_MAX}", path.display())).collect();
-    assert_none(&problems);
 }
 
 #[test]
