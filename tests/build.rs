@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 const PAGE: &str = "../docs/rust.md";
-const CLIENT: &str = "../crates/client/src";
+const CLIENT: &str = "../crates/clients/rust/src";
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed={PAGE}");

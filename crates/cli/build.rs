@@ -16,7 +16,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// Returns the source of a `ConsoleFiles`.
 fn console_files() -> Result<String, Box<dyn Error>> {
     // The folder always exists, since git has a hidden file in it. For a missing one, cargo would run this script for every build.
-    const FOLDER: &str = "../console/dist";
+    const FOLDER: &str = "../clients/console/dist";
     println!("cargo::rerun-if-changed={FOLDER}");
     let mut files = Vec::new();
     for entry in std::fs::read_dir(FOLDER).map_err(|error| format!("{FOLDER}: {error}"))? {

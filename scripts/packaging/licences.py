@@ -31,7 +31,7 @@ for package in sorted(linked(), key=lambda package: (package["name"], package["v
 if len(users) < 10:
     sys.exit("licences.py: cargo names hardly any dependency")
 # The console's build lists the packages in its bundle. Without that build, the binary has none of them.
-console = Path(__file__).parents[2] / "crates/console/dist/.licences.json"
+console = Path(__file__).parents[2] / "crates/clients/console/dist/.licences.json"
 for name, text in json.loads(console.read_text()) if console.exists() else []:
     users[text].append(name)
 print("Cirrus contains the following software.")

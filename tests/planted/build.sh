@@ -13,7 +13,7 @@ write_planted_source() {
     # With a version of their own, the copy's crates do not replace those of the working copy in the target directory. Otherwise, later
     # builds would watch the copy's files, and miss changes to the real ones. For the same reason, the programs get names of their own.
     sed -i 's/^version = "\(.*\)"$/version = "\1-planted"/' "$directory/Cargo.toml"
-    sed -i 's/^name = "cirrus-simulate"$/name = "cirrus-planted"/' "$directory/crates/simulator/Cargo.toml"
+    sed -i 's/^name = "cirrus-simulate"$/name = "cirrus-planted"/' "$directory/crates/tools/simulator/Cargo.toml"
     sed -i -E 's/^(name|default-run) = "cirrus"$/\1 = "cirrus-planted-node"/' "$directory/crates/cli/Cargo.toml"
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use cirrus_machine::Connector;
+use cirrus_platform::Connector;
 use cirrus_proto::v1::cluster_client::ClusterClient;
 use cirrus_proto::v1::key_value_client::KeyValueClient;
 use cirrus_proto::v1::procedures_client::ProceduresClient;

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use cirrus_client::v1::{RedisExecuteRequest, RedisUnit};
 use cirrus_client::{Client, ClientError};
-use cirrus_redis::{Reply, request};
+use cirrus_redis_commands::{Reply, request};
 
 /// A command's words.
 pub(crate) type Words = Vec<Bytes>;

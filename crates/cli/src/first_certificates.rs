@@ -2,8 +2,8 @@
 
 use std::io;
 
-use cirrus_access::ADMINISTRATOR;
-use cirrus_access::changes::FIRST_EPOCH;
+use cirrus_auth::ADMINISTRATOR;
+use cirrus_auth::changes::FIRST_EPOCH;
 use cirrus_tls::{Authority, Files, Holder, NewKey, Order};
 
 use crate::moments::now_ms;

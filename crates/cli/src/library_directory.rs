@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use cirrus_client::{Failure, Reason};
-use cirrus_devtools::LibrarySources;
-use cirrus_procedures::check_library_name;
+use cirrus_lua::check_library_name;
+use cirrus_lua_tools::LibrarySources;
 
 use crate::failure::CommandError;
 use crate::output::at;

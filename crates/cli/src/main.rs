@@ -1,6 +1,6 @@
 //! The program `cirrus`. Its code is a library, so that the fuzz targets can reach the importers.
 
-use cirrus_stack::SafepointAllocator;
+use cirrus_guarded_stack::SafepointAllocator;
 use mimalloc::MiMalloc;
 
 #[global_allocator]

@@ -56,7 +56,7 @@ fn read_database(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
         || beside(path, "-wal").try_exists()? && beside(path, "-shm").try_exists()?;
     // SQLite fills a last page that is cut short with zeros, and says nothing. Without its help, the cluster refuses such a file.
     if header.len() > READ_VERSION_AT && is_shareable && (is_whole(path, &header)? || check_no_log(path).is_err()) {
-        match cirrus_stack::run(|| read_under_lock(path, bytes_max)) {
+        match cirrus_guarded_stack::run(|| read_under_lock(path, bytes_max)) {
             Err(error) => match error.downcast_ref().and_then(rusqlite::Error::sqlite_error_code) {
                 None => return Err(error),
                 Some(ErrorCode::DatabaseBusy) => bail!("another program keeps the database locked"),
@@ -66,7 +66,7 @@ fn read_database(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
             read => return read,
         }
     }
-    cirrus_stack::run(|| read_copy(path, bytes_max))
+    cirrus_guarded_stack::run(|| read_copy(path, bytes_max))
 }
 
 /// Whether a file consists of whole pages.

@@ -36,7 +36,7 @@ async fn a_node_refuses_to_start_on_a_sqlite_without_the_patches() -> Result<()>
 
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success(), "{errors}");
-    assert!(errors.contains("lacks the patches in crates/sqlite/patches"), "{errors}");
+    assert!(errors.contains("lacks the patches in crates/data/sqlite/patches"), "{errors}");
     assert!(!data_dir.exists(), "the node has touched its data directory");
     Ok(())
 }

@@ -36,7 +36,7 @@ pub(crate) mod validation;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 
-use cirrus_machine::ResourceLimits;
+use cirrus_platform::ResourceLimits;
 use cirrus_tls::{Files, Tls};
 use figment::Figment;
 use figment::providers::{Format as _, Serialized, Toml};
@@ -260,7 +260,7 @@ impl ServerConfig {
     }
 }
 
-/// A fuzz target (crates/fuzz).
+/// A fuzz target (crates/tools/fuzz).
 #[doc(hidden)]
 pub fn fuzz_file(contents: &[u8]) {
     let file = Toml::string(&String::from_utf8_lossy(contents));

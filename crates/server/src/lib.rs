@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!                          ┌─► grpc/ ─────┐
-//! socket ─► listener/ ─────┼─► http/ ─────┼─► cirrus-frontend ─► the cluster
+//! socket ─► listener/ ─────┼─► http/ ─────┼─► cirrus-gateway ─► the cluster
 //!           limits, TLS    ├─► sphivedb/ ─┘
 //!                          └─► peers/ ──────────────────────────► the cluster, for its own nodes only
 //! ```
@@ -19,7 +19,7 @@
 //! - No body is read before the frontend has found out who sends it, and every body has a deadline.
 //! - A connection is closed if its client begins a request and does not finish it, or does not read its answers.
 //!
-//! Next stop on a request's path: `cirrus-frontend`.
+//! Next stop on a request's path: `cirrus-gateway`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 // The future of a handler contains the futures of all layers below it. Such deeply nested types exceed the default limit.
 #![recursion_limit = "256"]
@@ -38,9 +38,9 @@ mod simulated;
 mod sphivedb;
 mod telemetry;
 
-pub use cirrus_cluster::{DATA_FORMAT, directory_owner, doctor};
-pub use cirrus_frontend::TEST_WORKER_ARGUMENT;
-pub use cirrus_security::fuzz_audit_file;
+pub use cirrus_control_plane::{DATA_FORMAT, directory_owner, doctor};
+pub use cirrus_gateway::TEST_WORKER_ARGUMENT;
+pub use cirrus_security_admin::fuzz_audit_file;
 pub use config::{ConfigError, Flags, Scheduling, ServerConfig};
 pub use error::ServeError;
 pub use http::console::ConsoleFiles;

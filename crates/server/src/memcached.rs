@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_frontend::Frontend;
+use cirrus_gateway::Frontend;
 use cirrus_memcached::{Service, Settings};
 
 use crate::config::ServerConfig;

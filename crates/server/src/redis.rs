@@ -1,16 +1,16 @@
-//! Connects `cirrus-resp` to the frontend.
+//! Connects `cirrus-redis` to the frontend.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cirrus_frontend::{Frontend, Messages, Session, Sessions, Transport};
+use cirrus_gateway::{Frontend, Messages, Session, Sessions, Transport};
 use cirrus_limiter::{Limiter, Tenant};
-use cirrus_machine::Stream;
+use cirrus_platform::Stream;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, v1};
-use cirrus_resp::{Backend, Login, Service, Settings};
+use cirrus_redis::{Backend, Login, Service, Settings};
 
 use crate::config::ServerConfig;
 
@@ -45,7 +45,7 @@ impl RedisPort {
 
     /// Serves a connection until it ends.
     pub(crate) async fn serve(&self, stream: Box<dyn Stream>, address: String, transport: &dyn Transport) {
-        cirrus_resp::serve(self.service.clone(), stream, address, &Accepted(self, transport)).await;
+        cirrus_redis::serve(self.service.clone(), stream, address, &Accepted(self, transport)).await;
     }
 }
 

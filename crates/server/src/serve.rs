@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_frontend::Answers;
+use cirrus_gateway::Answers;
 use cirrus_limiter::Limiter;
-use cirrus_machine::Machine;
 use cirrus_node::{ClusterNode, NodeConfig};
-use cirrus_security::SecurityConfig;
+use cirrus_platform::Machine;
+use cirrus_security_admin::SecurityConfig;
 use futures::FutureExt as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpListener;
@@ -49,7 +49,7 @@ pub async fn run(
     validation::validate(&config)?;
     // A shard would only find out with its first statement that SQLite lacks our patches.
     cirrus_sql::initialize()?;
-    cirrus_stack::start_watchdog().map_err(ServeError::Watchdog)?;
+    cirrus_guarded_stack::start_watchdog().map_err(ServeError::Watchdog)?;
     let traces = Traces::start(&config)?;
     let reopening = logging::initialise(&config.log, traces.as_ref())?;
     let recorder = metrics::recorder().map_err(ServeError::Metrics)?;

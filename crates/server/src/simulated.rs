@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use cirrus_machine::{Machine, Stream};
 use cirrus_node::{ClusterNode, NodeConfig};
+use cirrus_platform::{Machine, Stream};
 use cirrus_replication::LINK_FIRST_BYTE;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;

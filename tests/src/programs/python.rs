@@ -84,7 +84,7 @@ pub async fn with_cirrus() -> Result<PathBuf> {
     }
     let library = profile_directory()?.join("deps/libcirrus_python.so");
     ensure!(library.is_file(), "{} does not exist: build it first (cargo build --workspace --lib)", library.display());
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/python/python/cirrus");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/clients/python/python/cirrus");
     let mut links = vec![(library, OsString::from("_native.abi3.so"))];
     for file in std::fs::read_dir(source)? {
         let file = file?;

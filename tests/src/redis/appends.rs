@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use cirrus_redis::Reply;
+use cirrus_redis_commands::Reply;
 use parking_lot::Mutex;
 
 use super::{RedisClient, show};

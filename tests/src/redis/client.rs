@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::{Buf as _, Bytes};
-use cirrus_machine::Stream;
-use cirrus_redis::{Reply, request};
+use cirrus_platform::Stream;
+use cirrus_redis_commands::{Reply, request};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 const TIMEOUT: Duration = Duration::from_secs(60);

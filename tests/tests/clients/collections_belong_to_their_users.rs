@@ -1,7 +1,7 @@
 //! Procedures, splits, restores, exports, erasures and quotas treat a collection like any other key.
 
 use anyhow::{Result, ensure};
-use cirrus_redis::Reply;
+use cirrus_redis_commands::Reply;
 use cirrus_tests::backups::{files_below, moment};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;

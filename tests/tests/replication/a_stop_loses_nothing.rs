@@ -1,5 +1,5 @@
 //! A node that receives SIGTERM hands over the leadership of its shards, answers the requests that are still running, and exits. No
-//! request is lost, and none has an unknown outcome. How soon it exits is tested in the simulator (crates/simulator/tests/timing.rs).
+//! request is lost, and none has an unknown outcome. How soon it exits is tested in the simulator (crates/tools/simulator/tests/timing.rs).
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;

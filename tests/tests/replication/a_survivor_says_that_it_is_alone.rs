@@ -1,5 +1,5 @@
 //! If two of three nodes are dead, the third reports this in its health checks, its status and its answers to clients. How soon it does is
-//! tested in the simulator (crates/simulator/tests/timing.rs).
+//! tested in the simulator (crates/tools/simulator/tests/timing.rs).
 #![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, Instant};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cirrus_machine::threads::cpu_time;
+use cirrus_platform::threads::cpu_time;
 use cirrus_tests::checker::{Verdict, check};
 use cirrus_tests::history::{Event, History, Operation, Outcome};
 use proptest::prelude::*;

@@ -11,9 +11,9 @@ fn in_crates(path: &str) -> PathBuf {
 
 #[test]
 fn the_frontend_depends_on_no_library_for_a_protocol() {
-    let manifest = std::fs::read_to_string(in_crates("frontend/Cargo.toml")).unwrap();
+    let manifest = std::fs::read_to_string(in_crates("protocols/gateway/Cargo.toml")).unwrap();
     let lines: Vec<&str> = manifest.lines().filter(|line| !line.starts_with('#')).collect();
-    assert!(lines.contains(&"cirrus-cluster.workspace = true"));
+    assert!(lines.contains(&"cirrus-control-plane.workspace = true"));
     for library in ["tonic", "hyper", "axum", "http", "h2", "tower"] {
         assert!(!lines.iter().any(|line| line.contains(library)), "the frontend depends on {library}");
     }
@@ -30,7 +30,7 @@ fn a_protocol_names_no_crate_behind_the_frontend() {
     assert!(files.len() > 10);
     for file in files {
         let text = std::fs::read_to_string(&file).unwrap();
-        for name in ["node", "cluster", "history", "security", "evaluator", "replication", "storage"] {
+        for name in ["node", "control_plane", "history", "security_admin", "evaluator", "replication", "storage"] {
             assert!(!text.contains(&format!("cirrus_{name}::")), "{} uses cirrus-{name}", file.display());
         }
     }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use cirrus_client::{Client, ClientConfig, Credentials};
-use cirrus_machine::{Connector, Socket};
+use cirrus_platform::{Connector, Socket};
 use cirrus_proto::internal::v1::link_frame::Body;
 use cirrus_proto::internal::v1::{self as internal, command};
 use cirrus_proto::v1::security_client::SecurityClient;

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use cirrus_client::v1::{LogLevel, MissedTicks, TimerState};
-use cirrus_devtools::shipped;
+use cirrus_lua_tools::shipped;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand, ValueEnum};
 

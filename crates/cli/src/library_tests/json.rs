@@ -1,6 +1,6 @@
 //! Formats test reports for programs.
 
-use cirrus_devtools::testing::{TestCall, TestFailure, TestReport};
+use cirrus_lua_tools::testing::{TestCall, TestFailure, TestReport};
 use serde_json::{Map, Value, json};
 
 use super::text::source_line;

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cirrus_devtools::testing::{MakeDatabases, TestFailure, TestFile, TestReport, TestSettings, run_tests};
-use cirrus_devtools::{LibrarySources, Linker};
 use cirrus_evaluator::databases::databases_in_memory;
+use cirrus_lua_tools::testing::{MakeDatabases, TestFailure, TestFile, TestReport, TestSettings, run_tests};
+use cirrus_lua_tools::{LibrarySources, Linker};
 use serde_json::Value;
 
 use crate::failure::CommandError;

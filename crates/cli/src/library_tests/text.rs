@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use cirrus_devtools::testing::{TestCall, TestFailure, TestReport};
+use cirrus_lua_tools::testing::{TestCall, TestFailure, TestReport};
 
 use super::{FileReport, Progress, TestOptions, TestRun};
 use crate::output::{self, cell};

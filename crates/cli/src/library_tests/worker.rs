@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use cirrus_devtools::testing::{MakeDatabases, TestFailure, TestFile, TestSettings, run_tests};
-use cirrus_devtools::{LibrarySources, Linker};
 use cirrus_evaluator::databases::databases_in_memory;
+use cirrus_lua_tools::testing::{MakeDatabases, TestFailure, TestFile, TestSettings, run_tests};
+use cirrus_lua_tools::{LibrarySources, Linker};
 use cirrus_proto::internal::v1::test_worker_message::Kind;
 use cirrus_proto::internal::v1::{TestJob, TestWorkerMessage};
 use cirrus_proto::v1::{GetLibraryRequest, GetLibraryResponse, TestLibraryRequest, TestResult};

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use cirrus_security::ClusterKeys;
+use cirrus_security_admin::ClusterKeys;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -78,7 +78,7 @@ pub enum AuditLevel {
     Reads,
 }
 
-impl From<AuditLevel> for cirrus_access::AuditLevel {
+impl From<AuditLevel> for cirrus_auth::AuditLevel {
     fn from(level: AuditLevel) -> Self {
         match level {
             AuditLevel::Denials => Self::Denials,

@@ -44,7 +44,7 @@ pub(crate) fn validate(config: &ServerConfig) -> Result<(), ConfigError> {
     let idle_poll = format!("must be 0 to {IDLE_POLL_MAX_US}, not {}", config.idle_poll_us);
     require(config.idle_poll_us <= IDLE_POLL_MAX_US, "idle_poll_us", idle_poll)?;
     require(!config.data_dir.as_os_str().is_empty(), "data_dir", "must not be empty")?;
-    cirrus_cluster::check_zone(&config.zone).map_err(|problem| invalid("zone", problem))?;
+    cirrus_control_plane::check_zone(&config.zone).map_err(|problem| invalid("zone", problem))?;
     addresses(config)?;
     security(config)?;
     replication(config)?;

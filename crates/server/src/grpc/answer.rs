@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use cirrus_frontend::{Messages, Routed};
+use cirrus_gateway::{Messages, Routed};
 use cirrus_proto::codec::{SizedEncoder, framing};
 use cirrus_proto::{Failure, LEADER_METADATA};
 use futures::TryStreamExt as _;

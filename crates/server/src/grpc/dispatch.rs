@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use cirrus_frontend::trace::TraceParent;
-use cirrus_frontend::{Authenticated, Frontend, Peer, RequestHead};
+use cirrus_gateway::trace::TraceParent;
+use cirrus_gateway::{Authenticated, Frontend, Peer, RequestHead};
 use cirrus_limiter::{Limiter, Tenant};
 use cirrus_proto::{CLUSTER_METADATA, FORWARDED_METADATA, Failure};
 use futures::FutureExt as _;

@@ -4,7 +4,7 @@ use std::future::ready;
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
-use cirrus_frontend::{
+use cirrus_gateway::{
     Authenticated, Frontend, Import, LARGE_REQUEST_BYTES, Messages, Operation, Pipeline, RequestHead,
 };
 use cirrus_proto::codec::framing::OneMessage;

@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::Response;
 use bytes::{BufMut as _, Bytes};
-use cirrus_frontend::RequestHead;
+use cirrus_gateway::RequestHead;
 use cirrus_proto::codec::framing::PREFIX_BYTES;
 use cirrus_proto::{CLUSTER_METADATA, Failure};
 use hashbrown::HashMap;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
-use cirrus_frontend::{ArrivingBody, Bodies, SMALL_BODY_BYTES};
+use cirrus_gateway::{ArrivingBody, Bodies, SMALL_BODY_BYTES};
 use cirrus_limiter::Tenant;
 use cirrus_proto::Failure;
 use cirrus_proto::codec::framing::{PREFIX_BYTES, length};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_frontend::{Authenticated, Frontend};
+use cirrus_gateway::{Authenticated, Frontend};
 use cirrus_limiter::Permit;
 use cirrus_proto::Failure;
 

@@ -6,8 +6,8 @@ use axum::extract::Request;
 use axum::extract::connect_info::ConnectInfo;
 use axum::http::{HeaderMap, Uri};
 use bytes::Bytes;
-use cirrus_frontend::trace::TraceParent;
-use cirrus_frontend::{Frontend, RequestHead};
+use cirrus_gateway::trace::TraceParent;
+use cirrus_gateway::{Frontend, RequestHead};
 use cirrus_limiter::Limiter;
 use cirrus_proto::{Failure, Reason};
 

@@ -72,7 +72,7 @@ impl Parameters {
     }
 }
 
-/// A fuzz target (crates/fuzz).
+/// A fuzz target (crates/tools/fuzz).
 #[doc(hidden)]
 pub fn fuzz_address(text: &str) {
     drop((

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
     use crate::http::serve;
     use crate::listener::{ConnectionTable, Connections, Protocol, Timeouts};
-    use cirrus_frontend::Answers;
+    use cirrus_gateway::Answers;
 
     async fn ask(address: SocketAddr, path: &str) -> TcpStream {
         let mut stream = TcpStream::connect(address).await.unwrap();

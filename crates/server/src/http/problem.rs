@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn a_missing_credential_is_answered_with_a_challenge() {
-        let response = Problem(cirrus_access::unauthenticated("no token")).into_response();
+        let response = Problem(cirrus_auth::unauthenticated("no token")).into_response();
         assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
         assert_eq!(response.headers()[WWW_AUTHENTICATE], "Bearer realm=\"cirrus\"");
     }

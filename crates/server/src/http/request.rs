@@ -7,7 +7,7 @@ use axum::extract::{FromRequest, Request};
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use axum::response::{IntoResponse as _, Response};
-use cirrus_frontend::{Frontend, Operation, RequestHead};
+use cirrus_gateway::{Frontend, Operation, RequestHead};
 use cirrus_proto::Failure;
 use cirrus_proto::v1::RequestId;
 use serde_json::Value;

@@ -7,7 +7,7 @@ use std::task::{Poll, ready};
 
 use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
-use cirrus_frontend::Bodies;
+use cirrus_gateway::Bodies;
 use cirrus_limiter::Tenant;
 use cirrus_proto::{Failure, Reason};
 use futures::Stream as _;

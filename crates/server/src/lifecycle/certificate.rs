@@ -8,7 +8,7 @@ use std::time::Duration;
 use cirrus_proto::v1::EnrollRequest;
 use cirrus_proto::v1::security_client::SecurityClient;
 use cirrus_proto::{Advice, Failure};
-use cirrus_security::SecurityConfig;
+use cirrus_security_admin::SecurityConfig;
 use cirrus_tls::{Files, Tls, invitation};
 
 use crate::config::ServerConfig;

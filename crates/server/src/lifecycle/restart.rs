@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use cirrus_machine::threads;
+use cirrus_platform::threads;
 use cirrus_quarantine::Quarantine;
 use tokio::sync::watch;
 

@@ -4,10 +4,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_access::jwt::Provider;
-use cirrus_frontend::{Deadlines, Frontend, Settings};
+use cirrus_auth::jwt::Provider;
+use cirrus_gateway::{Deadlines, Frontend, Settings};
 use cirrus_node::ClusterNode;
-use cirrus_security::AuditLog;
+use cirrus_security_admin::AuditLog;
 use futures::Stream;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::server::Connected;

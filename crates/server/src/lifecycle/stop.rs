@@ -11,7 +11,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use cirrus_frontend::Frontend;
+use cirrus_gateway::Frontend;
 use cirrus_node::ClusterNode;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};

@@ -224,7 +224,7 @@ mod tests {
 
     use super::*;
     use crate::listener::Timeouts;
-    use cirrus_frontend::Answers;
+    use cirrus_gateway::Answers;
 
     /// These times are so long that the tests close no connection by mistake, even on a slow machine.
     const TIMEOUTS: Timeouts = Timeouts {

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use cirrus_frontend::Origin;
+use cirrus_gateway::Origin;
 use http_body::{Body, Frame, SizeHint};
 
 /// The body of an answer. Its bytes are counted until they have been sent.

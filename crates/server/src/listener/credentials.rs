@@ -1,6 +1,6 @@
 //! Finds the credentials of a request in its HTTP headers and its connection.
 
-use cirrus_frontend::Credentials;
+use cirrus_gateway::Credentials;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::{CALLER_METADATA, Failure, NODE_METADATA, TOKEN_METADATA};
 use cirrus_tls::Certificate;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use cirrus_frontend::Transport;
+use cirrus_gateway::Transport;
 use cirrus_limiter::Tenant;
-use cirrus_machine::Stream;
+use cirrus_platform::Stream;
 use cirrus_tls::{Certificate, Tls};
 use futures::StreamExt as _;
 use tokio::task::JoinSet;

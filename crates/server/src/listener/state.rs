@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use cirrus_frontend::{Answers, ConnectionAnswers, Origin};
+use cirrus_gateway::{Answers, ConnectionAnswers, Origin};
 use cirrus_limiter::{Permit, Tenant};
 use cirrus_tls::{Certificate, Certified};
 use parking_lot::Mutex;

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use cirrus_frontend::Answers;
+use cirrus_gateway::Answers;
 use cirrus_limiter::{Limiter, Tenant};
 use metrics::{Counter, Gauge};
 use nix::sys::socket::{Shutdown, shutdown};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_cluster::Router;
-use cirrus_frontend::{BrokenStream, Forwarder, Opening};
+use cirrus_control_plane::Router;
+use cirrus_gateway::{BrokenStream, Forwarder, Opening};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1;

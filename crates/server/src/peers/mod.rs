@@ -7,7 +7,7 @@ mod transit;
 
 use std::sync::Arc;
 
-use cirrus_frontend::{Frontend, Peer};
+use cirrus_gateway::{Frontend, Peer};
 use cirrus_replication::Replication;
 use http::HeaderMap;
 use tokio::sync::mpsc;

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use cirrus_frontend::trace::{self, TraceParent};
-use cirrus_frontend::{Deadlines, MethodMetrics};
+use cirrus_gateway::trace::{self, TraceParent};
+use cirrus_gateway::{Deadlines, MethodMetrics};
 use cirrus_node::ClusterNode;
 use cirrus_proto::internal::v1::node_server::{Node, NodeServer};
 use cirrus_proto::internal::v1::{
@@ -50,7 +50,7 @@ impl NodeService {
         let (kind, applied_index) = match kind {
             Some(execute_request::Kind::Command(command)) => {
                 // The sender has validated the command with its own limits, but this node's limits may be different.
-                cirrus_engine::validate(&command, &self.node.cluster().limits())?;
+                cirrus_kv::validate(&command, &self.node.cluster().limits())?;
                 node.forwarded_commands().check_forwarded(shard_id, &command).await?;
                 let executed = node.router().command_inline(shard_id, command, deadline, false).await?.value;
                 (execute_response::Kind::Reply(executed.reply), executed.applied_index)

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use cirrus_cluster::ClusterView;
+use cirrus_control_plane::ClusterView;
 use cirrus_limiter::{Limiter, Tenant};
 use cirrus_proto::{CLUSTER_METADATA, Failure, PASS_TO_METADATA, RECEIVER_METADATA, Reason};
 use cirrus_replication::{NodeChannels, Replication, Windows};

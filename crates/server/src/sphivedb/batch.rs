@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_frontend::{Frontend, RequestHead, SphivedbCall};
+use cirrus_gateway::{Frontend, RequestHead, SphivedbCall};
 use cirrus_limiter::Permit;
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::json_rpc::{Answer, Incoming};

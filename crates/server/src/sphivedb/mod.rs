@@ -18,7 +18,7 @@ use axum::extract::{Request, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use cirrus_frontend::MethodMetrics;
+use cirrus_gateway::MethodMetrics;
 use cirrus_proto::json::{VALUES_MAX, count_values};
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::json_rpc::Incoming;

@@ -64,7 +64,7 @@ mod tests {
     #[test]
     fn every_answer_is_counted_once_by_its_code() {
         let handle = recorder().unwrap();
-        let rpc = cirrus_frontend::MethodMetrics::new("Test/Observed");
+        let rpc = cirrus_gateway::MethodMetrics::new("Test/Observed");
         rpc.begin().answer(&Ok(()));
         rpc.begin().answer::<()>(&Err(Failure::new(Reason::NotReady, "starting")));
         drop(rpc.begin());

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cirrus_machine::threads;
+use cirrus_platform::threads;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_otlp::{SpanExporter, WithExportConfig as _};
@@ -18,9 +18,9 @@ use crate::error::ServeError;
 
 /// The modules whose spans and events describe a request. They contain no keys or values.
 const TRACED: [&str; 5] = [
-    "cirrus_frontend::trace",
-    "cirrus_frontend::shards",
-    "cirrus_frontend::scan",
+    "cirrus_gateway::trace",
+    "cirrus_gateway::shards",
+    "cirrus_gateway::scan",
     "cirrus_replication::shard::evaluation",
     "cirrus_replication::shard::executor",
 ];

@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use cirrus_client::Credentials;
-use cirrus_machine::ResourceLimits;
+use cirrus_platform::ResourceLimits;
 use cirrus_proto::counted;
 use serde_json::json;
 use tokio::sync::mpsc;

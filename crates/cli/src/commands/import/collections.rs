@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use cirrus_client::{Client, ClientError, Failure};
 use cirrus_proto::limits::Limits;
-use cirrus_redis::Reply;
+use cirrus_redis_commands::Reply;
 use futures::{StreamExt as _, stream};
 
 use super::checks::{Checks, checked};

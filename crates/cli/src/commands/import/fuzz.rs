@@ -1,4 +1,4 @@
-//! Fuzz targets for the formats of imports (crates/fuzz).
+//! Fuzz targets for the formats of imports (crates/tools/fuzz).
 
 use std::io::Cursor;
 

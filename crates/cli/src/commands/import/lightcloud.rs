@@ -1,5 +1,5 @@
 //! Converts LightCloud's lists and counters from the format that its clients use to the format of the shipped library `lightcloud`, which
-//! is described in `crates/tyrant/src/lightcloud.luau`.
+//! is described in `crates/data/lua-tyrant/src/lightcloud.luau`.
 //!
 //! | in LightCloud | here |
 //! | --- | --- |

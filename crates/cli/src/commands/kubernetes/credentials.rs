@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use cirrus_access::ADMINISTRATOR;
+use cirrus_auth::ADMINISTRATOR;
 use cirrus_client::v1::IssueCertificateRequest;
 use cirrus_tls::{Files, NewKey, Tls};
 use serde_json::{Map, Value, json};

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use cirrus_client::v1::{DrainNodeRequest, NodeState, NodeStatus, Plan, RemoveNodeRequest};
 use cirrus_client::{Client, ClientError};
-use cirrus_machine::ResourceLimits;
+use cirrus_platform::ResourceLimits;
 use cirrus_proto::counted;
 use cirrus_proto::settings::REPLICATION_FACTOR;
 use cirrus_server::{Flags, ServerConfig};

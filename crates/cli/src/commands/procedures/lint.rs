@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use cirrus_devtools::Warning;
-use cirrus_procedures::{LibrarySource, inspect};
+use cirrus_lua::{LibrarySource, inspect};
+use cirrus_lua_tools::Warning;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use serde_json::{Value, json};
@@ -66,9 +66,9 @@ pub(super) fn run(format: Format, paths: &[PathBuf]) -> Outcome {
 /// reason.
 fn warnings(name: &str, source: &[u8]) -> Vec<Warning> {
     if is_test(name) {
-        return cirrus_devtools::lint_test(source);
+        return cirrus_lua_tools::lint_test(source);
     }
-    let mut warnings = cirrus_devtools::lint(source);
+    let mut warnings = cirrus_lua_tools::lint(source);
     if warnings.iter().any(|warning| warning.code == "syntax-error") {
         return warnings;
     }
@@ -77,7 +77,7 @@ fn warnings(name: &str, source: &[u8]) -> Vec<Warning> {
     let resolve = |name: &str, _: Option<u64>| -> Result<Vec<LibrarySource>, Failure> {
         Err(Failure::new(Reason::LibraryNotFound, format!("{name} is looked for at the upload")))
     };
-    if let Err(failure) = inspect(name, source, &Limits::DEFAULT, &cirrus_tyrant::EXTENSION, &resolve)
+    if let Err(failure) = inspect(name, source, &Limits::DEFAULT, &cirrus_lua_tyrant::EXTENSION, &resolve)
         && !failure.metadata.contains_key("required")
     {
         let line = failure.metadata.get("line").and_then(|line| line.parse().ok());

@@ -17,7 +17,7 @@ use std::process::ExitCode;
 
 use cirrus_client::v1::{Library, ListLibrariesResponse, UploadLibraryRequest};
 use cirrus_client::{ClientError, Failure, Reason};
-use cirrus_devtools::shipped;
+use cirrus_lua_tools::shipped;
 use serde_json::{Map, Value, json};
 
 use crate::arguments::{Author, Format, Global, LibraryName, ProcedureCommand};

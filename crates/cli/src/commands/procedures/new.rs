@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use cirrus_procedures::check_library_name;
+use cirrus_lua::check_library_name;
 use serde_json::json;
 
 use crate::arguments::{Format, Global};
@@ -59,8 +59,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use bytes::Bytes;
-    use cirrus_devtools::Linker;
-    use cirrus_devtools::testing::{TestFile, TestSettings, run_tests};
+    use cirrus_lua_tools::Linker;
+    use cirrus_lua_tools::testing::{TestFile, TestSettings, run_tests};
 
     #[test]
     fn what_is_written_passes_its_tests() {

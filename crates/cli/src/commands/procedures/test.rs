@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use cirrus_devtools::LibrarySources;
+use cirrus_lua_tools::LibrarySources;
 
 use crate::arguments::{Format, Global, TestArguments};
 use crate::failure::{CommandError, Outcome};

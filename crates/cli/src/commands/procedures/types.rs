@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use cirrus_devtools::{Linker, TYPES, TypedLibrary, testing, typescript_types};
+use cirrus_lua_tools::{Linker, TYPES, TypedLibrary, testing, typescript_types};
 use cirrus_proto::limits::Limits;
 
 use super::lint;

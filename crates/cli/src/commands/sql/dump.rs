@@ -16,7 +16,7 @@ pub(super) const MIGRATION_COMMENT: &str = "/* last migration:";
 
 /// Writes the statements that recreate the database that `file` contains.
 pub(super) fn dump(file: &[u8], migration: u64, out: &mut dyn Write) -> Result<()> {
-    cirrus_stack::run(|| write_statements(file, migration, out))
+    cirrus_guarded_stack::run(|| write_statements(file, migration, out))
 }
 
 fn write_statements(file: &[u8], migration: u64, out: &mut dyn Write) -> Result<()> {

@@ -54,7 +54,7 @@ pub(super) fn migration(commit: &str) -> Result<u64> {
 
 pub(super) fn load(statements: &[String]) -> Result<Loaded> {
     let SqlLimits { page_bytes, database_bytes, .. } = SqlLimits::DEFAULT;
-    cirrus_stack::run(|| {
+    cirrus_guarded_stack::run(|| {
         let loaded = load_in_pages(statements, page_bytes)?;
         if loaded.file.len() <= database_bytes { Ok(loaded) } else { load_in_pages(statements, LARGE_PAGE_BYTES) }
     })

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use cirrus_frontend::{BatonKeys, LARGE_REQUEST_BYTES};
+use cirrus_gateway::{BatonKeys, LARGE_REQUEST_BYTES};
 use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::{SqlConnection, SqlDatabase, SqlNamedParameter, SqlRunRequest, SqlRunResponse, SqlStatement};
 use cirrus_proto::{Failure, Reason};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use cirrus_redis::{Reply, request};
+use cirrus_redis_commands::{Reply, request};
 use percent_encoding::percent_decode_str;
 use reqwest::Url;
 use rustls_platform_verifier::BuilderVerifierExt as _;

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use cirrus_proto::routing::key_of_user;
-use cirrus_redis::{Reply, names, request};
+use cirrus_redis_commands::{Reply, names, request};
 
 use self::connection::Connection;
 use super::collections::Collection;

@@ -16,7 +16,7 @@ use std::process::ExitCode;
 
 use cirrus_client::Client;
 use cirrus_client::v1::Library;
-use cirrus_devtools::Warning;
+use cirrus_lua_tools::Warning;
 use serde_json::{Value, json};
 use similar::{ChangeTag, TextDiff};
 
@@ -135,7 +135,7 @@ async fn changed_lines(client: &Client, plan: &[Planned]) -> Result<Vec<(usize, 
 /// Lints a library, and returns the warnings. Skips libraries whose source has not changed.
 fn warnings(library: &Planned) -> Vec<Warning> {
     match library.change {
-        Change::New | Change::Source => cirrus_devtools::lint(&library.source),
+        Change::New | Change::Source => cirrus_lua_tools::lint(&library.source),
         Change::Requires(_) | Change::None => Vec::new(),
     }
 }

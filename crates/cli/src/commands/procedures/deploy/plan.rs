@@ -86,7 +86,7 @@ fn sha256(source: &[u8]) -> String {
 mod tests {
     use super::*;
     use cirrus_client::v1::LibraryRequirement;
-    use cirrus_procedures::Requirement;
+    use cirrus_lua::Requirement;
 
     fn local(name: &str, source: &str, requires: &[&str]) -> LocalLibrary {
         let requires = requires.iter().map(|written| {

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use cirrus_client::{Client, ClientError, Failure, Reason};
-use cirrus_devtools::testing::TestSettings;
-use cirrus_devtools::{LibrarySources, Linker};
-use cirrus_procedures::Requirement;
+use cirrus_lua::Requirement;
+use cirrus_lua_tools::testing::TestSettings;
+use cirrus_lua_tools::{LibrarySources, Linker};
 
 use crate::failure::CommandError;
 use crate::library_directory::LibraryDirectory;

@@ -1,0 +1,83 @@
+//! Compiles `proto/` with protox, so that protoc need not be installed.
+
+#[path = "build/request_shapes.rs"]
+mod request_shapes;
+
+use std::path::PathBuf;
+
+use prost::Message as _;
+use protox::prost_reflect::DescriptorPool;
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");
+    println!("cargo::rerun-if-changed={}", root.display());
+    println!("cargo::rerun-if-changed=build");
+    let files = [
+        "cirrus/v1/common.proto",
+        "cirrus/v1/key_value.proto",
+        "cirrus/v1/procedures.proto",
+        "cirrus/v1/cluster.proto",
+        "cirrus/v1/sql.proto",
+        "cirrus/v1/changes.proto",
+        "cirrus/v1/live.proto",
+        "cirrus/v1/redis.proto",
+        "cirrus/v1/history.proto",
+        "cirrus/v1/backups.proto",
+        "cirrus/v1/access.proto",
+        "cirrus/v1/security.proto",
+        "cirrus/internal/v1/security.proto",
+        "cirrus/internal/v1/archive.proto",
+        "cirrus/internal/v1/recovery.proto",
+        "cirrus/internal/v1/replication.proto",
+        "cirrus/internal/v1/transactions.proto",
+        "cirrus/internal/v1/items.proto",
+        "cirrus/internal/v1/timers.proto",
+        "cirrus/internal/v1/quarantine.proto",
+        "cirrus/internal/v1/test_worker.proto",
+        "cirrus/internal/v1/node.proto",
+        "cirrus/internal/v1/log.proto",
+    ];
+    let descriptors = protox::compile(files, [&root])?;
+    let out = PathBuf::from(std::env::var("OUT_DIR")?);
+    // Reflection only offers the public API, which consists of the first twelve files.
+    let public = protox::compile(&files[..12], [&root])?;
+    std::fs::write(out.join("cirrus_v1.bin"), public.encode_to_vec())?;
+    let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
+    std::fs::write(out.join("request_shapes.rs"), request_shapes::generate(&pool)?)?;
+    // The maps in these messages are ordered, since plans and reports must not depend on the order of hashes.
+    let ordered = [
+        "StoredLayout",
+        "Ping",
+        "SqlConnection",
+        "SqlChange",
+        "Plan",
+        "ClusterSettings",
+        "NodeDetails",
+        "ShardStatus",
+        "Contact",
+        "ArchiveEnd",
+        "StoredAccess",
+        "StoredEncryption",
+    ];
+    let builder = tonic_prost_build::configure().codec_path("crate::codec::SizedCodec").bytes(".");
+    // Every request moves these enums, so their large and rare variants are boxed.
+    let boxed = [
+        "Command.kind.sql_run",
+        "Command.kind.change_item",
+        "StoredValue.collection",
+        "Command.kind.sql_commit",
+        "Reply.kind.sql_run",
+        "Query.kind.sql_query_all",
+        "QueryResult.kind.sql_get_schema",
+        "QueryResult.kind.sql_try_upgrade",
+        "SqlCommit.step.change",
+    ];
+    let builder = boxed.iter().fold(builder, |builder, field| builder.boxed(format!(".cirrus.internal.v1.{field}")));
+    ordered
+        .iter()
+        .fold(builder, |builder, name| {
+            builder.btree_map(format!(".cirrus.v1.{name}")).btree_map(format!(".cirrus.internal.v1.{name}"))
+        })
+        .compile_fds(descriptors)?;
+    Ok(())
+}

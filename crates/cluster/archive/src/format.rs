@@ -1,0 +1,86 @@
+//! Turns a message into the bytes of a file, and back.
+//!
+//! ```text
+//! "CIRRUS" │ version │ the message's size, 4 bytes │ the message, compressed with LZ4 │ CRC-32C of the file's name and all before, 4 bytes
+//! ```
+//! Numbers are little-endian. Since the checksum includes the name, a file that was copied to the wrong place is damaged, too.
+
+use bytes::Bytes;
+use prost::Message;
+
+const MAGIC: &[u8; 6] = b"CIRRUS";
+const VERSION: u8 = 1;
+/// Maximum size of a file, and of its message. No log entry is half as large.
+pub(crate) const FILE_BYTES_MAX: usize = 128 << 20;
+
+fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {
+    crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), bytes).to_le_bytes()
+}
+
+pub(crate) fn encode(name: &str, message: &impl Message) -> Bytes {
+    let mut file = [&MAGIC[..], &[VERSION], &lz4_flex::compress_prepend_size(&message.encode_to_vec())].concat();
+    let checksum = checksum(name, &file);
+    file.extend(checksum);
+    file.into()
+}
+
+/// Returns the message, or what is wrong with the file.
+pub(crate) fn decode<M: Message + Default>(name: &str, file: &[u8]) -> Result<M, String> {
+    let intact = file.split_last_chunk::<4>().filter(|(body, stored)| checksum(name, body) == **stored);
+    let (body, _) = intact.ok_or("is damaged: its checksum does not match")?;
+    let (version, rest) = body.strip_prefix(MAGIC).and_then(<[u8]>::split_first).ok_or("is no file of Cirrus")?;
+    if *version != VERSION {
+        return Err(format!("has format version {version}, and this program knows {VERSION}: install a newer one"));
+    }
+    let (size, compressed) = rest.split_first_chunk::<4>().ok_or("is damaged: it is too short")?;
+    let size = u32::from_le_bytes(*size) as usize;
+    if size > FILE_BYTES_MAX {
+        return Err(format!("claims {size} bytes, above the limit of {FILE_BYTES_MAX}"));
+    }
+    let message = lz4_flex::decompress(compressed, size).map_err(|error| format!("is damaged: {error}"))?;
+    M::decode(Bytes::from(message)).map_err(|error| format!("is damaged: {error}"))
+}
+
+/// A fuzz target (crates/tools/fuzz).
+#[doc(hidden)]
+pub fn fuzz_file(bytes: &[u8]) {
+    use cirrus_proto::internal::v1::{ArchiveEnd, ArchiveMarker, Base, LogSegment, Manifest, StatePage};
+    fn both_ways<M: Message + Default>(bytes: &[u8]) {
+        let file = [&MAGIC[..], &[VERSION], bytes].concat();
+        drop(decode::<M>("name", &[&file[..], &checksum("name", &file)].concat()));
+        if let Ok(message) = M::decode(bytes) {
+            assert!(decode::<M>("name", &encode("name", &message)).is_ok());
+        }
+    }
+    let kinds = [
+        both_ways::<ArchiveMarker>,
+        both_ways::<ArchiveEnd>,
+        both_ways::<Base>,
+        both_ways::<Manifest>,
+        both_ways::<LogSegment>,
+        both_ways::<StatePage>,
+    ];
+    kinds[bytes.len() % kinds.len()](bytes);
+    crate::SegmentName::parse(&format!("log/{}", String::from_utf8_lossy(bytes)), 0);
+}
+
+#[cfg(test)]
+mod tests {
+    use cirrus_proto::internal::v1::ArchiveMarker;
+
+    use super::*;
+
+    #[test]
+    fn any_flipped_bit_missing_end_or_other_name_is_noticed() {
+        let marker = ArchiveMarker { archive_id: 7, cluster_id: "abc".repeat(20), ..Default::default() };
+        let file = encode("a", &marker);
+        assert_eq!(decode("a", &file), Ok(marker));
+        assert!(decode::<ArchiveMarker>("b", &file).is_err());
+        for bit in 0..file.len() * 8 {
+            let mut flipped = file.to_vec();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert!(decode::<ArchiveMarker>("a", &flipped).is_err(), "bit {bit}");
+            assert!(decode::<ArchiveMarker>("a", &file[..bit / 8]).is_err());
+        }
+    }
+}

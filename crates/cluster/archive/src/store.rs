@@ -1,0 +1,353 @@
+//! Reads, writes, lists and deletes the files at one URL.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_platform::threads;
+use cirrus_proto::internal::v1::{ArchiveEnd, ArchiveMarker};
+use cirrus_proto::{Failure, Reason};
+use futures::{StreamExt as _, TryStreamExt as _};
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, UpdateVersion};
+use prost::Message;
+use tokio::sync::Semaphore;
+
+use crate::{directory, format, location};
+
+pub(crate) const MARKER: &str = "ARCHIVE";
+const END: &str = "END";
+/// Time limit for one operation. A network file system may otherwise never answer.
+const OPERATION_BOUND: Duration = Duration::from_secs(120);
+/// Maximum number of operations of a process. This leaves most threads for blocking work to others.
+const OPERATIONS_MAX: usize = 128;
+
+/// The files at one URL. Clones share their connections.
+///
+/// All methods fail with ARCHIVE_UNAVAILABLE if the store cannot be used, and with ARCHIVE_DAMAGED if a file is damaged, or is missing
+/// although it is needed.
+#[derive(Clone)]
+pub struct Archive {
+    url: Arc<str>,
+    store: Arc<dyn ObjectStore>,
+    root: Path,
+    is_directory: bool,
+}
+
+/// Where archives are. By default, a URL says so itself.
+#[derive(Clone, Default)]
+pub struct Stores(Option<Arc<dyn ObjectStore>>);
+
+impl Stores {
+    /// Makes every URL lead into one store. This is for the simulator.
+    pub fn simulated(store: Arc<dyn ObjectStore>) -> Stores {
+        Stores(Some(store))
+    }
+
+    /// Prepares access to a URL, which need not exist yet. Fails with INVALID_FIELD if it is malformed.
+    pub async fn open(&self, url: &str) -> Result<Archive, Failure> {
+        let url: Arc<str> = location::normal_url(url)?.into();
+        if let Some(store) = self.0.clone() {
+            return Ok(Archive { root: Path::from(&*url), url, store, is_directory: false });
+        }
+        let opening = threads::spawn_blocking(move || location::open(&url).map(|opened| (url, opened)));
+        let (url, (store, root)) = opening.await.map_err(Failure::internal)??;
+        Ok(Archive { is_directory: url.starts_with('/'), url, store, root })
+    }
+}
+
+/// A file in a listing.
+pub(crate) struct Listed {
+    /// Its path below the archive's URL.
+    pub(crate) name: String,
+    pub(crate) bytes: u64,
+}
+
+/// One version of the file END, for [`Archive::replace_end`].
+pub struct VersionedEnd {
+    /// Empty if the file is missing or damaged.
+    pub end: ArchiveEnd,
+    precondition: Precondition,
+}
+
+/// A file as it was read.
+pub(crate) struct Fetched {
+    pub(crate) size_bytes: u64,
+    /// `None` if the file is too large to be one of ours.
+    pub(crate) contents: Option<Bytes>,
+    version: UpdateVersion,
+}
+
+/// What a compare-and-swap expects to find.
+pub(crate) enum Precondition {
+    Absent,
+    Unchanged(Fetched),
+}
+
+/// The outcome of a compare-and-swap.
+#[derive(Debug, PartialEq, Eq)]
+#[must_use]
+pub enum Swap {
+    /// The file was written.
+    Done,
+    /// Another writer has changed the file, or is about to.
+    Conflict,
+}
+
+impl Archive {
+    /// Like [`Stores::open`], in the store that the URL names.
+    pub async fn open(url: &str) -> Result<Archive, Failure> {
+        Stores::default().open(url).await
+    }
+
+    /// Returns the URL in its normal form.
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Returns whose archive this is; `None` if the place is unused.
+    pub async fn marker(&self) -> Result<Option<ArchiveMarker>, Failure> {
+        self.read_if_present(MARKER).await
+    }
+
+    /// Like [`Archive::marker`], but fails with INVALID_FIELD if the place is unused.
+    pub async fn required_marker(&self) -> Result<ArchiveMarker, Failure> {
+        let missing = || Failure::invalid_field("url", format!("{} has no file {MARKER}, and so no backups", self.url));
+        self.marker().await?.ok_or_else(missing)
+    }
+
+    /// Begins an archive. Fails with INVALID_FIELD if the place contains other files.
+    pub async fn begin(&self, marker: &ArchiveMarker) -> Result<(), Failure> {
+        let mut files = self.store.list(Some(&self.root));
+        if let Some(file) = self.bounded(async move { files.try_next().await }).await? {
+            let problem = format!("{} is neither empty nor an archive: it contains {}", self.url, file.location);
+            return Err(Failure::invalid_field("url", problem));
+        }
+        self.write(MARKER, marker.clone()).await.map(drop)
+    }
+
+    /// Checks that this process sees the archive with this id. Otherwise, a node whose share is not mounted would fill its own disk.
+    pub async fn check_is(&self, archive_id: u64) -> Result<(), Failure> {
+        if self.marker().await?.is_some_and(|marker| marker.archive_id == archive_id) {
+            return Ok(());
+        }
+        Err(self.not_found())
+    }
+
+    /// Returns the failure for a place that should be this cluster's archive, and is not.
+    pub fn not_found(&self) -> Failure {
+        let text = format!(
+            "{} lacks this cluster's file {MARKER}. All nodes must share the directory: check its mount. Only if it was really emptied, use `cirrus backup create --full`",
+            self.url
+        );
+        Failure::new(Reason::ArchiveUnavailable, text)
+    }
+
+    /// Returns how far the log is archived; `None` before the first entries are.
+    pub async fn end(&self) -> Result<Option<ArchiveEnd>, Failure> {
+        self.read_if_present(END).await
+    }
+
+    /// Like [`Archive::end`], for an archive that has a backup.
+    pub async fn required_end(&self) -> Result<ArchiveEnd, Failure> {
+        self.read(END).await
+    }
+
+    /// Reads the file END in order to replace it, even if it is damaged.
+    pub async fn versioned_end(&self) -> Result<VersionedEnd, Failure> {
+        let (end, precondition) = self.read_for_swap(END).await?;
+        Ok(VersionedEnd { end: end.unwrap_or_default(), precondition })
+    }
+
+    /// Records how far the log is archived, unless the file has changed since `expected` was read. A deposed leader may still be at
+    /// work for a while, and its late write must not replace what it has never seen.
+    pub async fn replace_end(&self, expected: VersionedEnd, end: ArchiveEnd) -> Result<Swap, Failure> {
+        self.compare_and_swap(END, expected.precondition, end).await
+    }
+
+    pub(crate) fn damaged(&self, name: &str, problem: impl std::fmt::Display) -> Failure {
+        Failure::new(Reason::ArchiveDamaged, format!("{}/{name} {problem}", self.url)).with("file", name)
+    }
+
+    fn path(&self, name: &str) -> Path {
+        self.root.parts().chain(Path::from(name).parts()).collect()
+    }
+
+    /// An operation on a mount that hangs blocks a thread, even after its caller has given up. So it runs in a task that keeps its turn.
+    async fn bounded<T: Send + 'static>(
+        &self,
+        operation: impl Future<Output = object_store::Result<T>> + Send + 'static,
+    ) -> Result<T, Failure> {
+        static TURNS: Semaphore = Semaphore::const_new(OPERATIONS_MAX);
+        let running = async {
+            let turn = TURNS.acquire().await;
+            tokio::spawn(async move { (operation.await, turn).0 }).await?
+        };
+        let problem = match tokio::time::timeout(OPERATION_BOUND, running).await {
+            Ok(Ok(outcome)) => return Ok(outcome),
+            Ok(Err(error)) => format!("{:.400}", error.to_string().replace(char::is_control, " ")),
+            Err(_) => format!("no answer in {} s", OPERATION_BOUND.as_secs()),
+        };
+        // Without credentials in the environment, the library asks a cloud's instance for them, at this address.
+        let problem = match problem.contains("169.254.169.254") {
+            true => format!("found no credentials: set AWS_ACCESS_KEY_ID or the like (docs/backups.md). {problem}"),
+            false => problem,
+        };
+        // The long delay makes clients report this instead of trying again.
+        Err(Failure::new(Reason::ArchiveUnavailable, format!("{}: {problem}", self.url))
+            .retry_after(Duration::from_secs(5)))
+    }
+
+    /// Writes a file, and returns its size.
+    pub(crate) async fn write(&self, name: &str, message: impl Message + 'static) -> Result<u64, Failure> {
+        let file = encode(name, message).await?;
+        let bytes = file.len() as u64;
+        // Only the marker's write may create the directory.
+        if self.is_directory && name != MARKER {
+            let name = name.to_owned();
+            self.in_directory(move |path| directory::write(path, &name, &file)).await?;
+        } else {
+            let (store, path) = (self.store.clone(), self.path(name));
+            self.bounded(async move { store.put(&path, file.into()).await }).await?;
+        }
+        Ok(bytes)
+    }
+
+    /// Returns a file's message, unless it is missing or damaged, and the precondition for replacing just this version.
+    pub(crate) async fn read_for_swap<M: Message + Default + 'static>(
+        &self,
+        name: &str,
+    ) -> Result<(Option<M>, Precondition), Failure> {
+        let Some(file) = self.fetch(name).await? else { return Ok((None, Precondition::Absent)) };
+        let message = match self.decode(name, &file).await {
+            Err(failure) if failure.reason == Reason::ArchiveDamaged => None,
+            other => Some(other?),
+        };
+        Ok((message, Precondition::Unchanged(file)))
+    }
+
+    /// Writes a file if it still meets the precondition.
+    pub(crate) async fn compare_and_swap(
+        &self,
+        name: &str,
+        precondition: Precondition,
+        message: impl Message + 'static,
+    ) -> Result<Swap, Failure> {
+        let file = encode(name, message).await?;
+        if self.is_directory {
+            let name = name.to_owned();
+            return self.in_directory(move |path| directory::compare_and_swap(path, &name, &precondition, &file)).await;
+        }
+
+        let mode = match precondition {
+            Precondition::Absent => PutMode::Create,
+            Precondition::Unchanged(expected) => PutMode::Update(expected.version),
+        };
+        let store = self.store.clone();
+        let path = self.path(name);
+        self.bounded(async move {
+            match store.put_opts(&path, file.clone().into(), mode.into()).await {
+                Ok(_) => Ok(Swap::Done),
+                Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) => {
+                    Ok(Swap::Conflict)
+                }
+                // The operator has set AWS_CONDITIONAL_PUT=disabled.
+                Err(object_store::Error::NotImplemented { .. }) => {
+                    store.put(&path, file.into()).await.map(|_| Swap::Done)
+                }
+                Err(error) => {
+                    let source = format!("a conditional write failed (docs/backups.md): {error}").into();
+                    Err(object_store::Error::Generic { store: "store", source })
+                }
+            }
+        })
+        .await
+    }
+
+    /// Runs blocking work with the path of an archive that is a directory.
+    async fn in_directory<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&str) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let path = self.url.clone();
+        self.bounded(async move {
+            let outcome = threads::spawn_blocking(move || work(&path)).await?;
+            outcome.map_err(|problem| object_store::Error::Generic { store: "directory", source: problem.into() })
+        })
+        .await
+    }
+
+    pub(crate) async fn read<M: Message + Default + 'static>(&self, name: &str) -> Result<M, Failure> {
+        self.read_if_present(name).await?.ok_or_else(|| self.damaged(name, "is missing"))
+    }
+
+    pub(crate) async fn read_if_present<M: Message + Default + 'static>(
+        &self,
+        name: &str,
+    ) -> Result<Option<M>, Failure> {
+        let Some(file) = self.fetch(name).await? else { return Ok(None) };
+        self.decode(name, &file).await.map(Some)
+    }
+
+    /// Reads a file without decoding it. Returns `None` if it is missing.
+    async fn fetch(&self, name: &str) -> Result<Option<Fetched>, Failure> {
+        let (store, path) = (self.store.clone(), self.path(name));
+        let found = self.bounded(async move {
+            match store.get(&path).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(None),
+                other => other.map(Some),
+            }
+        });
+        let Some(found) = found.await? else { return Ok(None) };
+        let version = UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
+        let size_bytes = found.meta.size;
+        if size_bytes > format::FILE_BYTES_MAX as u64 {
+            return Ok(Some(Fetched { size_bytes, contents: None, version }));
+        }
+
+        let contents = self.bounded(found.bytes()).await?;
+        Ok(Some(Fetched { size_bytes, contents: Some(contents), version }))
+    }
+
+    async fn decode<M: Message + Default + 'static>(&self, name: &str, file: &Fetched) -> Result<M, Failure> {
+        let Some(contents) = file.contents.clone() else {
+            let problem = format!("has {} bytes, above the limit of {}", file.size_bytes, format::FILE_BYTES_MAX);
+            return Err(self.damaged(name, problem));
+        };
+
+        let own_name = name.to_owned();
+        let decoded =
+            threads::spawn_blocking(move || format::decode(&own_name, &contents)).await.map_err(Failure::internal)?;
+        decoded.map_err(|problem| self.damaged(name, problem))
+    }
+
+    /// Returns the files in a folder and below it, sorted by name.
+    pub(crate) async fn list(&self, folder: &str) -> Result<Vec<Listed>, Failure> {
+        let found: Vec<_> = self.bounded(self.store.list(Some(&self.path(folder))).try_collect()).await?;
+        let mut files = Vec::with_capacity(found.len());
+        for file in found {
+            let parts: Path = file.location.prefix_match(&self.root).into_iter().flatten().collect();
+            files.push(Listed { name: parts.to_string(), bytes: file.size });
+        }
+        files.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        Ok(files)
+    }
+
+    /// Deletes files. Those that are gone already count as deleted.
+    pub(crate) async fn delete(&self, names: &[String]) -> Result<(), Failure> {
+        for some in names.chunks(1000) {
+            let paths: Vec<_> = some.iter().map(|name| Ok(self.path(name))).collect();
+            let deleted = self.store.delete_stream(futures::stream::iter(paths).boxed()).map(|outcome| match outcome {
+                Err(object_store::Error::NotFound { .. }) => Ok(()),
+                other => other.map(drop),
+            });
+            self.bounded(deleted.try_collect::<()>()).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn encode(name: &str, message: impl Message + 'static) -> Result<Bytes, Failure> {
+    let name = name.to_owned();
+    threads::spawn_blocking(move || format::encode(&name, &message)).await.map_err(Failure::internal)
+}

@@ -1,0 +1,269 @@
+//! What the cluster does after users' code has crashed or stalled on a node (docs/decisions/0090).
+//!
+//! 1. While the code's thread waits, the node stores the incident, and warns the other nodes.
+//! 2. The request fails with QUARANTINED, as do its repetitions on any node.
+//! 3. The node waits until no other one is restarting. It then stops in the usual steps, and starts again.
+//!
+//! Nodes that have missed the warning learn of the incident later, since all who know of any keep exchanging their lists.
+
+mod file;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use cirrus_platform::threads;
+use cirrus_proto::internal::v1::{Incident, IncidentList, IncidentListAnswer, execute_request, execute_response};
+use cirrus_proto::v1::{LiftQuarantineRequest, LiftQuarantineResponse};
+use cirrus_proto::{CATALOG_SHARD, Failure};
+use cirrus_quarantine::{Incidents, Quarantine, describe};
+use cirrus_replication::Node;
+use futures::future::{BoxFuture, join, join_all};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+pub use self::file::QuarantineFile;
+use crate::peers::PeerClient;
+use crate::routing::unexpected;
+use crate::status::LocalStatus;
+use crate::tasks::{Cadence, Next, Task, Tasks};
+use crate::view::ClusterView;
+
+/// How long the thread of aborted code waits for the disk and the other nodes. It may be the one that sends heartbeats.
+const ALARM_TIMEOUT: Duration = Duration::from_millis(300);
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause between exchanges while an incident is in force. A node that is new, or has lost its file, does not know that it should ask.
+const ACTIVE_EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
+/// A node restarts after this time even if it has not had its turn, since its memory cannot be trusted.
+const TURN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Nodes that claim the turn at the same time all give way, each for a random time.
+const TURN_BACKOFF_MS: std::ops::Range<u64> = 100..600;
+/// For this long after its incident, a node that is not ready counts as restarting.
+const RESTART_WINDOW_MS: u64 = 60_000;
+
+/// Spreads and lifts incidents, and lets nodes restart one at a time.
+pub struct Backstop {
+    quarantine: Arc<Quarantine>,
+    file: Arc<QuarantineFile>,
+    cluster: Arc<ClusterView>,
+    peers: Arc<PeerClient>,
+    status: Arc<LocalStatus>,
+    has_claimed_turn: AtomicBool,
+}
+
+/// What an exchange has shown about another node.
+struct Peer {
+    node_id: u64,
+    state: PeerState,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PeerState {
+    Ready,
+    NotReady,
+    Restarting,
+    Unreachable,
+}
+
+impl Backstop {
+    /// Begins to listen for incidents. Without any, it sends and writes nothing.
+    pub fn start(
+        file: QuarantineFile,
+        cluster: &Arc<ClusterView>,
+        peers: &Arc<PeerClient>,
+        status: &Arc<LocalStatus>,
+        tasks: &Tasks,
+    ) -> Arc<Backstop> {
+        let backstop = Arc::new(Backstop {
+            quarantine: file.quarantine.clone(),
+            file: Arc::new(file),
+            cluster: cluster.clone(),
+            peers: peers.clone(),
+            status: status.clone(),
+            has_claimed_turn: AtomicBool::new(false),
+        });
+
+        let weak = Arc::downgrade(&backstop);
+        backstop.quarantine.on_incident(move |incident| {
+            if let Some(backstop) = weak.upgrade() {
+                backstop.raise_alarm(incident);
+            }
+        });
+        tasks.start(Gossip { changes: backstop.quarantine.subscribe(), backstop: backstop.clone() });
+        backstop
+    }
+
+    /// Stores and spreads an incident without the node's runtime, whose only thread may be the interrupted one.
+    fn raise_alarm(self: Arc<Self>, incident: &Incident) {
+        let description = describe(incident);
+        let (done, finished) = mpsc::channel::<()>();
+        let alarm = move || {
+            let outcome = self.spread_on_own_runtime();
+            drop(done);
+
+            tracing::error!("{description}");
+            if let Err(failure) = outcome {
+                tracing::error!(%failure, "the incident is not stored yet");
+            }
+        };
+
+        // If there is no thread, as in a simulation, or if it is slow, `Gossip` does the same a little later.
+        if threads::spawn("alarm", alarm).is_ok() {
+            let _ = finished.recv_timeout(ALARM_TIMEOUT);
+        }
+    }
+
+    fn spread_on_own_runtime(&self) -> Result<(), Failure> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::internal)?;
+        runtime.block_on(async { self.store_and_spread(&self.peers.with_own_connections()).await })
+    }
+
+    /// Does both at once, so that a slow disk delays no warning. Only the disk can make it fail, since exchanges are repeated anyway.
+    async fn store_and_spread(&self, peers: &PeerClient) -> Result<(), Failure> {
+        let (stored, _) = join(self.store(), self.exchange(peers)).await;
+        stored
+    }
+
+    async fn store(&self) -> Result<(), Failure> {
+        let file = self.file.clone();
+        threads::spawn_blocking(move || file.store()).await.map_err(Failure::internal)?
+    }
+
+    /// Merges this node's incidents with those of each other node.
+    async fn exchange(&self, peers: &PeerClient) -> Vec<Peer> {
+        let others = self.cluster.members().into_values().filter(|node| node.node_id != self.cluster.node_id());
+        let exchanges = others.map(|node| async move {
+            let state = self.exchange_with(peers, &node).await.unwrap_or_else(|failure| {
+                tracing::debug!(node = node.node_id, %failure, "has not exchanged incidents");
+                PeerState::Unreachable
+            });
+            Peer { node_id: node.node_id, state }
+        });
+        join_all(exchanges).await
+    }
+
+    async fn exchange_with(&self, peers: &PeerClient, node: &Node) -> Result<PeerState, Failure> {
+        let list = IncidentList { incidents: self.quarantine.incidents().all().to_vec() };
+        let request = execute_request::Kind::Incidents(list);
+        let answer = match peers.ask(&node.into(), CATALOG_SHARD, request, Instant::now() + EXCHANGE_TIMEOUT).await? {
+            Some(execute_response::Kind::Incidents(answer)) => answer,
+            other => return Err(unexpected(other)),
+        };
+
+        self.quarantine.change(|incidents| incidents.merge(answer.incidents));
+        Ok(if answer.is_restarting {
+            PeerState::Restarting
+        } else if answer.is_ready {
+            PeerState::Ready
+        } else {
+            PeerState::NotReady
+        })
+    }
+
+    /// Puts another node's incidents into force, and answers with all that are known. They are stored in the background.
+    pub fn answer_exchange(&self, list: IncidentList) -> IncidentListAnswer {
+        self.quarantine.change(|incidents| incidents.merge(list.incidents));
+        IncidentListAnswer {
+            incidents: self.quarantine.incidents().all().to_vec(),
+            is_restarting: self.has_claimed_turn.load(Ordering::SeqCst),
+            is_ready: self.status.not_ready().is_none(),
+        }
+    }
+
+    /// Returns a warning for each incident in force. They name callers and users, so they are only for operators.
+    pub fn warnings(&self) -> Vec<String> {
+        self.quarantine.incidents().active().map(describe).collect()
+    }
+
+    /// Lifts an incident on all nodes that answer. The others follow when they are back.
+    ///
+    /// # Errors
+    /// INVALID_FIELD for an unknown id; INTERNAL if this node's disk fails.
+    pub fn lift(&self, request: LiftQuarantineRequest) -> BoxFuture<'_, Result<LiftQuarantineResponse, Failure>> {
+        Box::pin(async move {
+            // This node may have been down when the incident happened.
+            self.exchange(&self.peers).await;
+            let id = &request.incident_id;
+            if self.quarantine.incidents().all().iter().all(|incident| incident.id != *id) {
+                let problem = format!("there is no incident \"{id:.40}\". `cirrus status` lists them");
+                return Err(Failure::invalid_field("incident_id", problem));
+            }
+
+            self.quarantine.change(|incidents| incidents.lift(id));
+            self.store().await?;
+
+            let peers = self.exchange(&self.peers).await;
+            let unreachable = peers.iter().filter(|peer| peer.state == PeerState::Unreachable);
+            Ok(LiftQuarantineResponse { unreachable_node_ids: unreachable.map(|peer| peer.node_id).collect() })
+        })
+    }
+
+    /// Waits until code has been aborted in this process, and it is this node's turn to restart.
+    pub fn restart_due(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.quarantine.tainted().await;
+            let taking_turn = async {
+                while !self.try_claim_turn().await {
+                    sleep(Duration::from_millis(rand::random_range(TURN_BACKOFF_MS))).await;
+                }
+            };
+            if timeout(TURN_TIMEOUT, taking_turn).await.is_err() {
+                tracing::warn!("restarts although another node may be restarting");
+                self.has_claimed_turn.store(true, Ordering::SeqCst);
+            }
+
+            let stored = timeout(EXCHANGE_TIMEOUT, self.store()).await.map_err(Failure::internal);
+            if let Err(failure) = stored.and_then(|stored| stored) {
+                tracing::error!(%failure, "restarts although the incident is not stored");
+            }
+        })
+    }
+
+    /// The claim comes before the question, so of two nodes that do this at once, at least one sees the other's claim.
+    async fn try_claim_turn(&self) -> bool {
+        self.has_claimed_turn.store(true, Ordering::SeqCst);
+        let peers = self.exchange(&self.peers).await;
+
+        let has_turn = !peers.iter().any(|peer| self.is_restarting(peer));
+        self.has_claimed_turn.store(has_turn, Ordering::SeqCst);
+        has_turn
+    }
+
+    fn is_restarting(&self, peer: &Peer) -> bool {
+        match peer.state {
+            PeerState::Ready => false,
+            PeerState::Restarting => true,
+            PeerState::NotReady | PeerState::Unreachable => {
+                let since_ms = self.cluster.now_ms().saturating_sub(RESTART_WINDOW_MS);
+                let is_recent = |incident: &Incident| incident.node_id == peer.node_id && incident.at_ms >= since_ms;
+                self.quarantine.incidents().all().iter().any(is_recent)
+            }
+        }
+    }
+}
+
+/// Stores the incidents and exchanges them with all nodes, after each change and from time to time.
+struct Gossip {
+    backstop: Arc<Backstop>,
+    changes: watch::Receiver<Incidents>,
+}
+
+impl Task for Gossip {
+    const NAME: &str = "storing and spreading the quarantine";
+    const CADENCE: Cadence = Cadence::every_ms(10_000).backoff_ms(1000).at_once();
+
+    async fn run(&mut self) -> Result<Next, Failure> {
+        self.changes.wait_for(|incidents| !incidents.all().is_empty()).await.map_err(Failure::internal)?;
+
+        let backstop = &self.backstop;
+        backstop.store_and_spread(&backstop.peers).await?;
+
+        let is_urgent = backstop.quarantine.incidents().active().next().is_some();
+        Ok(if is_urgent { Next::After(ACTIVE_EXCHANGE_INTERVAL) } else { Next::Period })
+    }
+
+    async fn wait(&mut self, until: Instant) {
+        // The next round follows either way.
+        let _ = timeout_at(until, self.changes.changed()).await;
+    }
+}

@@ -1,0 +1,208 @@
+//! Changes procedure libraries. Once a change is acknowledged, every call sees it.
+//!
+//! An upload, activation, rollback or change of limits is committed to the catalog's log, at some index. Before the change is acknowledged,
+//! every data shard commits an entry to its own log that makes later calls require the catalog up to that index. Any leader of the shard
+//! applies this entry before it evaluates such a call, and waits until its node's copy of the catalog has caught up. After the
+//! acknowledgement, therefore, no node runs an older version, and calls need no extra round trip.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_lua_tools::Warning;
+use cirrus_platform::threads;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{query, query_result, reply};
+use cirrus_proto::v1::{
+    ActivateLibraryRequest, ActivateLibraryResponse, DeleteLibraryRequest, DeleteLibraryResponse, GetLibraryRequest,
+    GetLibraryResponse, LintLibraryRequest, LintLibraryResponse, LintWarning, ListLibrariesRequest,
+    ListLibrariesResponse, ListLibraryVersionsRequest, ListLibraryVersionsResponse, RollbackLibraryRequest,
+    RollbackLibraryResponse, SetLibraryLimitsRequest, SetLibraryLimitsResponse, UploadLibraryRequest,
+    UploadLibraryResponse,
+};
+use cirrus_proto::{Failure, Reason};
+use cirrus_quarantine::{Quarantine, Suspect};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::Definitions;
+use crate::routing::unexpected;
+
+impl Definitions {
+    /// Stores a source as the next version of its library, and activates it unless the request says otherwise. Afterwards, this node lints
+    /// the source for probable mistakes. Since linting is not part of the command, it does not block the catalog's executor, cannot make
+    /// the upload fail, and gives the same warnings if the upload is repeated.
+    ///
+    /// # Errors
+    /// LIBRARY_INVALID, LIBRARY_TOO_LARGE, and those of [`Router::command`](crate::Router::command).
+    pub async fn upload_library(
+        &self,
+        request: UploadLibraryRequest,
+        deadline: Instant,
+    ) -> Result<UploadLibraryResponse, Failure> {
+        let source = request.source.clone();
+        match self.router.change_and_fence(Kind::UploadLibrary(request), deadline).await? {
+            Some(reply::Kind::UploadLibrary(response)) => Ok(UploadLibraryResponse {
+                warnings: lint_warnings(self.quarantine(), source, false).await,
+                ..response
+            }),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Returns the warnings for a source, and stores nothing.
+    ///
+    /// # Errors
+    /// LIBRARY_TOO_LARGE; DEADLINE_EXCEEDED if other sources have kept the linter busy.
+    pub async fn lint_library(
+        &self,
+        request: LintLibraryRequest,
+        deadline: Instant,
+    ) -> Result<LintLibraryResponse, Failure> {
+        self.cluster.limits().check_source("source", &request.source)?;
+        match tokio::time::timeout_at(deadline, lint_warnings(self.quarantine(), request.source, request.is_test)).await
+        {
+            Ok(warnings) => Ok(LintLibraryResponse { warnings }),
+            Err(_) => Err(Failure::new(Reason::DeadlineExceeded, "the source was not linted before the deadline")),
+        }
+    }
+
+    /// Makes a version the active one, or the canary, which runs only a share of the calls.
+    ///
+    /// # Errors
+    /// LIBRARY_NOT_FOUND, and those of [`Router::command`](crate::Router::command).
+    pub async fn activate_library(
+        &self,
+        request: ActivateLibraryRequest,
+        deadline: Instant,
+    ) -> Result<ActivateLibraryResponse, Failure> {
+        match self.router.change_and_fence(Kind::ActivateLibrary(request), deadline).await? {
+            Some(reply::Kind::ActivateLibrary(response)) => Ok(response),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Undoes the last activation.
+    ///
+    /// # Errors
+    /// LIBRARY_NOT_FOUND, NOTHING_TO_ROLL_BACK, and those of [`Router::command`](crate::Router::command).
+    pub async fn rollback_library(
+        &self,
+        request: RollbackLibraryRequest,
+        deadline: Instant,
+    ) -> Result<RollbackLibraryResponse, Failure> {
+        match self.router.change_and_fence(Kind::RollbackLibrary(request), deadline).await? {
+            Some(reply::Kind::RollbackLibrary(response)) => Ok(response),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Limits the resources that a library's calls may use on each node.
+    ///
+    /// # Errors
+    /// LIBRARY_NOT_FOUND, and those of [`Router::command`](crate::Router::command).
+    pub async fn set_library_limits(
+        &self,
+        request: SetLibraryLimitsRequest,
+        deadline: Instant,
+    ) -> Result<SetLibraryLimitsResponse, Failure> {
+        match self.router.change_and_fence(Kind::SetLibraryLimits(request), deadline).await? {
+            Some(reply::Kind::SetLibraryLimits(response)) => Ok(response),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Removes a version or a whole library.
+    ///
+    /// # Errors
+    /// LIBRARY_IN_USE, and those of [`Router::command`](crate::Router::command).
+    pub async fn delete_library(
+        &self,
+        request: DeleteLibraryRequest,
+        deadline: Instant,
+    ) -> Result<DeleteLibraryResponse, Failure> {
+        match self.router.change_and_fence(Kind::DeleteLibrary(request), deadline).await? {
+            Some(reply::Kind::DeleteLibrary(response)) => Ok(response),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Returns all libraries.
+    ///
+    /// # Errors
+    /// Those of [`Router::query`](crate::Router::query).
+    pub async fn list_libraries(
+        &self,
+        _: ListLibrariesRequest,
+        deadline: Instant,
+    ) -> Result<ListLibrariesResponse, Failure> {
+        match self.router.ask_catalog(query::Kind::ListLibraries(ListLibrariesRequest {}), deadline).await? {
+            Some(query_result::Kind::ListLibraries(response)) => Ok(response),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Returns a library with its source.
+    ///
+    /// # Errors
+    /// LIBRARY_NOT_FOUND, and those of [`Router::query`](crate::Router::query).
+    pub async fn get_library(
+        &self,
+        request: GetLibraryRequest,
+        deadline: Instant,
+    ) -> Result<GetLibraryResponse, Failure> {
+        match self.router.ask_catalog(query::Kind::GetLibrary(request), deadline).await? {
+            Some(query_result::Kind::GetLibrary(response)) => Ok(response),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Returns every version of a library, and the history of its activations.
+    ///
+    /// # Errors
+    /// LIBRARY_NOT_FOUND, and those of [`Router::query`](crate::Router::query).
+    pub async fn list_library_versions(
+        &self,
+        request: ListLibraryVersionsRequest,
+        deadline: Instant,
+    ) -> Result<ListLibraryVersionsResponse, Failure> {
+        match self.router.ask_catalog(query::Kind::ListLibraryVersions(request), deadline).await? {
+            Some(query_result::Kind::ListLibraryVersions(response)) => Ok(response),
+            other => Err(unexpected(other)),
+        }
+    }
+}
+
+/// Allows one lint run at a time, since each needs several megabytes of memory and keeps a processor busy.
+static LINTING: Semaphore = Semaphore::const_new(1);
+
+/// The linter cannot be stopped. It counts as stalled after this much processor time.
+const LINT_TIME_MAX: Duration = Duration::from_secs(30);
+
+async fn lint_warnings(quarantine: Arc<Quarantine>, source: Bytes, is_test: bool) -> Vec<LintWarning> {
+    // This cannot fail, since the semaphore is never closed.
+    let permit = LINTING.acquire().await;
+    let lint = move || {
+        // The thread keeps the permit, even if the client leaves.
+        let _permit = permit;
+        quarantine.run(&Suspect::definition(&source), || {
+            cirrus_guarded_stack::start_time_limit(LINT_TIME_MAX);
+            if is_test { cirrus_lua_tools::lint_test(&source) } else { cirrus_lua_tools::lint(&source) }
+        })
+    };
+    let linted = threads::spawn_blocking(lint).await.map_err(Failure::internal);
+    let warnings = match linted.and_then(|linted| linted) {
+        Ok(warnings) => warnings.into_iter(),
+        Err(failure) => {
+            let message = format!("the source was not linted ({})", failure.reason.as_str());
+            return vec![LintWarning { line: 1, column: 0, code: "not-linted".to_owned(), message }];
+        }
+    };
+    let message = |warning: Warning| LintWarning {
+        line: warning.line,
+        column: warning.column.unwrap_or(0),
+        code: warning.code.to_owned(),
+        message: warning.message,
+    };
+    warnings.map(message).collect()
+}

@@ -1,0 +1,187 @@
+//! Creates, lists and deletes schedules.
+//!
+//! A schedule is stored in the catalog, and the leader of its key's shard runs it (`schedule_runner.rs`). Once a deletion is
+//! acknowledged, the schedule no longer runs. To ensure this, its shard first deletes the schedule's progress and, as for an upload
+//! (`libraries.rs`), records in its log which catalog index later leaders need.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cirrus_kv::schedules;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{
+    Command, Query, RunSchedule, ScheduleProgressQuery, ScheduleProgressResult, StoredScheduleProgress, query,
+    query_result, reply,
+};
+use cirrus_proto::v1::{
+    DeleteScheduleRequest, DeleteScheduleResponse, ListSchedulesRequest, ListSchedulesResponse, ReadConsistency,
+    Schedule, ScheduleProcedureRequest, ScheduleProcedureResponse, ScheduleStatus, SlotRange,
+};
+use cirrus_proto::{Failure, Reason, feature_level};
+use tokio::time::Instant;
+
+use super::Definitions;
+use crate::routing::command_shard::shard_of_command;
+use crate::routing::unexpected;
+
+/// How long to wait for each shard when schedules are listed.
+const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often to check whether a leader's catalog has caught up.
+const CATALOG_POLL: Duration = Duration::from_millis(100);
+
+impl Definitions {
+    /// Creates a schedule, or returns an identical existing one.
+    ///
+    /// # Errors
+    /// INVALID_FIELD, LIBRARY_NOT_FOUND, FUNCTION_NOT_FOUND, SCHEDULE_EXISTS, SCHEDULES_FULL, CROSS_SHARD before feature level 3, and those
+    /// of [`Router::command`](crate::Router::command).
+    pub async fn schedule_procedure(
+        &self,
+        request: ScheduleProcedureRequest,
+        deadline: Instant,
+    ) -> Result<ScheduleProcedureResponse, Failure> {
+        if self.cluster.check_feature_level(feature_level::TRANSACTIONS).is_err() {
+            // Until then, the keys must stay together, even in the splits that are already planned.
+            let planned =
+                self.cluster.layout().shard_map(self.cluster.require_info()?.first_shard_count, usize::MAX)?;
+            shard_of_command(&Command::own(Kind::Call(schedules::call(&request))), &planned).map_err(|failure| {
+                Failure { message: format!("after the planned splits, {}", failure.message), ..failure }
+            })?;
+        }
+        match self.router.change_catalog(Kind::ScheduleProcedure(request), deadline).await?.reply.kind {
+            Some(reply::Kind::ScheduleProcedure(response)) => Ok(response),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Deletes a schedule, and waits until it can no longer run.
+    ///
+    /// # Errors
+    /// INVALID_FIELD, and those of [`Router::command`](crate::Router::command).
+    pub async fn delete_schedule(
+        &self,
+        request: DeleteScheduleRequest,
+        deadline: Instant,
+    ) -> Result<DeleteScheduleResponse, Failure> {
+        let name = request.name.clone();
+        let executed = self.router.change_catalog(Kind::DeleteSchedule(request), deadline).await?;
+        let Some(reply::Kind::DeleteSchedule(response)) = executed.reply.kind else {
+            return Err(unexpected(executed.reply.kind));
+        };
+        let forgotten = self.end_schedule(name, response.schedule.as_ref(), executed.applied_index, deadline).await;
+        let forgotten = forgotten.map_err(|failure| {
+            let text = format!("the catalog has no such schedule any more, but its shard may still run it: {failure}");
+            Failure { reason: Reason::OutcomeUnknown, message: text, ..failure }
+        })?;
+        let progress = response.schedule.as_ref().and_then(|schedule| schedules::of_schedule(forgotten, schedule));
+        Ok(DeleteScheduleResponse { progress, ..response })
+    }
+
+    /// Makes the schedule's shard forget the schedule, so that it no longer runs. If the schedule had already been deleted, its shard is
+    /// unknown. In that case, makes every shard wait for a catalog that no longer contains the schedule.
+    async fn end_schedule(
+        &self,
+        name: String,
+        deleted: Option<&Schedule>,
+        catalog_index: u64,
+        deadline: Instant,
+    ) -> Result<Option<StoredScheduleProgress>, Failure> {
+        let Some(schedule) = deleted else {
+            return self.router.fence(catalog_index, deadline).await.map(|()| None);
+        };
+        let shard_id = self.router.shard_of(&schedule.key)?;
+        let turn = RunSchedule { name, catalog_index, forget: true, slots: Some(SlotRange::of_key(&schedule.key)) };
+        let command = Command::own(Kind::RunSchedule(turn));
+        loop {
+            match self.router.command(shard_id, command.clone(), deadline, true).await {
+                Ok(routed) => match routed.value.reply.kind {
+                    Some(reply::Kind::ScheduleTurn(turn)) => return Ok(turn.forgotten),
+                    other => return Err(Failure::internal(format!("a turn of a schedule answered with {other:?}"))),
+                },
+                // The leader's catalog does not have the change yet.
+                Err(failure) if failure.reason == Reason::NotReady && Instant::now() + CATALOG_POLL < deadline => {
+                    tokio::time::sleep(CATALOG_POLL).await;
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+
+    /// Returns every schedule, with its progress if its shard reports the progress before the deadline.
+    ///
+    /// # Errors
+    /// Those of [`Router::query`](crate::Router::query), for the catalog.
+    pub async fn list_schedules(
+        &self,
+        _: ListSchedulesRequest,
+        deadline: Instant,
+    ) -> Result<ListSchedulesResponse, Failure> {
+        let schedules =
+            match self.router.ask_catalog(query::Kind::ListSchedules(ListSchedulesRequest {}), deadline).await? {
+                Some(query_result::Kind::ListSchedules(list)) => list.schedules,
+                other => return Err(unexpected(other)),
+            };
+        let map = self.router.shard_map()?;
+        let mut names: BTreeMap<u32, Vec<String>> = BTreeMap::new();
+        for schedule in &schedules {
+            names.entry(map.shard_of(&schedule.key)).or_default().push(schedule.name.clone());
+        }
+        let asked = names.into_iter().map(async |(shard_id, names)| {
+            // A shard without a leader must not use up all the time until the deadline.
+            let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
+            let query = ScheduleProgressQuery { names, slots: map.slots_of(shard_id) };
+            let answered = self.schedule_progress(shard_id, query, Instant::now() + timeout.min(SHARD_TIMEOUT)).await;
+            (shard_id, answered)
+        });
+        let mut response = ListSchedulesResponse::default();
+        let mut progress: BTreeMap<u32, ScheduleProgressResult> = BTreeMap::new();
+        for (shard_id, answered) in futures::future::join_all(asked).await {
+            match answered {
+                Ok(result) => {
+                    progress.insert(shard_id, result);
+                }
+                Err(failure) if self.router.has_newer_map(&map, &failure) => {
+                    return Box::pin(self.list_schedules(ListSchedulesRequest {}, deadline)).await;
+                }
+                Err(failure) => {
+                    tracing::debug!(shard = shard_id, %failure, "does not say how far its schedules got");
+                    response.unreachable_shard_ids.push(shard_id);
+                }
+            }
+        }
+        for schedule in schedules {
+            let shard_id = map.shard_of(&schedule.key);
+            let of_shard = progress.get_mut(&shard_id);
+            response.schedules.push(match of_shard {
+                Some(result) => {
+                    let stored = result.progress.remove(&schedule.name);
+                    let progress = schedules::of_schedule(stored, &schedule);
+                    let next = schedules::next(&schedule, progress.as_ref(), self.cluster.now_ms()).tick();
+                    ScheduleStatus {
+                        schedule: Some(schedule),
+                        shard_id,
+                        progress: Some(progress.unwrap_or_default()),
+                        next_tick: next.number,
+                        next_due_at_ms: next.due_at_ms,
+                    }
+                }
+                None => ScheduleStatus { schedule: Some(schedule), shard_id, ..Default::default() },
+            });
+        }
+        Ok(response)
+    }
+
+    async fn schedule_progress(
+        &self,
+        shard_id: u32,
+        query: ScheduleProgressQuery,
+        deadline: Instant,
+    ) -> Result<ScheduleProgressResult, Failure> {
+        let query = Query::own(query::Kind::ScheduleProgress(query), ReadConsistency::Linearizable);
+        match self.router.query(shard_id, &query, deadline, true).await?.value.kind {
+            Some(query_result::Kind::ScheduleProgress(result)) => Ok(result),
+            other => Err(Failure::internal(format!("shard {shard_id} answered with {other:?}"))),
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Reads and writes the file IDENTITY, which names the node that owns a data directory.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use cirrus_platform::{Disk, SystemDisk, threads};
+use cirrus_proto::internal::v1::{Founding, NodeIdentity};
+use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_storage::{create_directory, replace_file, seal, unseal};
+use tokio::sync::{Mutex, MutexGuard};
+
+/// The newest version of the data directory's format.
+pub const FORMAT_VERSION: u32 = 3;
+/// The version of a directory whose cluster is at the first feature level. Cirrus 0.1 refuses all others.
+const FIRST_FORMAT_VERSION: u32 = 2;
+const FILE_NAME: &str = "IDENTITY";
+
+/// The file of a running node.
+pub struct IdentityFile {
+    disk: Arc<dyn Disk>,
+    data_dir: PathBuf,
+    lock: Mutex<()>,
+}
+
+/// The right to change the file. While one task joins or creates a cluster, no other can, so the node cannot end up in two clusters.
+pub(crate) struct LockedIdentity<'f> {
+    file: &'f IdentityFile,
+    _guard: MutexGuard<'f, ()>,
+}
+
+impl IdentityFile {
+    /// Opens a data directory, and creates it if necessary. Also returns the identity; `None` for an unused directory.
+    ///
+    /// # Errors
+    /// NODE_CONFLICT if the directory is incomplete or needs a newer program; INTERNAL if it is unreadable.
+    pub fn open(disk: Arc<dyn Disk>, data_dir: PathBuf) -> Result<(Arc<IdentityFile>, Option<NodeIdentity>), Failure> {
+        create_directory(&*disk, &data_dir).map_err(Failure::internal)?;
+        let identity = load(&*disk, &data_dir)?;
+        Ok((Arc::new(IdentityFile { disk, data_dir, lock: Mutex::new(()) }), identity))
+    }
+
+    /// Whether the directory was prepared for a node that has never belonged to a cluster.
+    pub fn is_unused(&self, identity: &NodeIdentity) -> bool {
+        is_unused(&*self.disk, &self.data_dir, identity)
+    }
+
+    /// Writes the identity with which the node starts, before any of its tasks run.
+    ///
+    /// # Errors
+    /// INTERNAL if the disk fails.
+    pub fn store_at_start(&self, identity: &NodeIdentity) -> Result<(), Failure> {
+        store(&*self.disk, &self.data_dir, identity)
+    }
+
+    pub(crate) async fn lock(&self) -> LockedIdentity<'_> {
+        LockedIdentity { file: self, _guard: self.lock.lock().await }
+    }
+
+    pub(crate) async fn store_feature_level(&self, feature_level: u32) -> Result<(), Failure> {
+        let _locked = self.lock().await;
+        let (disk, data_dir) = (self.disk.clone(), self.data_dir.clone());
+        let change = move || {
+            let stored = load(&*disk, &data_dir)?.ok_or_else(|| Failure::internal("the file IDENTITY is missing"))?;
+            store(&*disk, &data_dir, &NodeIdentity { feature_level, ..stored })
+        };
+        threads::spawn_blocking(change).await.map_err(Failure::internal)?
+    }
+}
+
+impl LockedIdentity<'_> {
+    /// Records the cluster that the node has joined, or that it creates with `founding`.
+    pub(crate) fn store_cluster(
+        &self,
+        cluster_id: &str,
+        shard_count: u32,
+        founding: Option<Founding>,
+    ) -> Result<(), Failure> {
+        let (disk, data_dir) = (&*self.file.disk, &self.file.data_dir);
+        let stored = load(disk, data_dir)?.unwrap_or_default();
+        store(disk, data_dir, &NodeIdentity { cluster_id: cluster_id.to_owned(), shard_count, founding, ..stored })
+    }
+}
+
+/// Returns the ids of the cluster and the node to which a data directory belongs; `None` if it belongs to no cluster yet.
+///
+/// # Errors
+/// Like [`IdentityFile::open`].
+pub fn directory_owner(data_dir: &Path) -> Result<Option<(String, u64)>, Failure> {
+    let identity = load(&SystemDisk, data_dir)?.filter(|identity| !identity.cluster_id.is_empty());
+    Ok(identity.map(|identity| (identity.cluster_id, identity.node_id)))
+}
+
+/// Reads the identity. Returns `None` for an unused directory.
+pub(crate) fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<NodeIdentity>, Failure> {
+    let path = data_dir.join(FILE_NAME);
+    let bytes = match disk.read(&path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            return match disk.exists(&data_dir.join("shards")) {
+                false => Ok(None),
+                true => Err(Failure::new(
+                    Reason::NodeConflict,
+                    format!(
+                        "{} holds a node's data, but {FILE_NAME} is missing. Bring the file back, or remove the whole directory \
+                         and start the node with --join: the other nodes fill it again",
+                        data_dir.display()
+                    ),
+                )),
+            };
+        }
+        Err(error) => return Err(Failure::internal(format!("{}: {error}", path.display()))),
+    };
+    let identity: NodeIdentity =
+        unseal(&bytes).map_err(|error| Failure::internal(format!("{}: {error}", path.display())))?;
+    if !(FIRST_FORMAT_VERSION..=FORMAT_VERSION).contains(&identity.format_version) {
+        let age = if identity.format_version > FORMAT_VERSION { "a newer" } else { "an earlier, unreleased" };
+        return Err(Failure::internal(format!(
+            "{} has format version {}, this program knows {FORMAT_VERSION}: it was written by {age} version",
+            path.display(),
+            identity.format_version
+        )));
+    }
+    if identity.feature_level > feature_level::MAX {
+        let (level, supported) = (identity.feature_level, feature_level::MAX);
+        let text = format!(
+            "the cluster is at feature level {level}, this program supports {supported}: install a newer version"
+        );
+        return Err(Failure::new(Reason::NodeConflict, text));
+    }
+    Ok(Some(identity))
+}
+
+/// Whether the directory was prepared for a node that has never belonged to a cluster.
+fn is_unused(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentity) -> bool {
+    identity.cluster_id.is_empty() && identity.founding.is_none() && !disk.exists(&data_dir.join("shards"))
+}
+
+/// Writes the identity atomically and durably.
+fn store(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentity) -> Result<(), Failure> {
+    let format_version =
+        if identity.feature_level > feature_level::FIRST { FORMAT_VERSION } else { FIRST_FORMAT_VERSION };
+    let identity = NodeIdentity { format_version, ..identity.clone() };
+    let written = replace_file(disk, &data_dir.join(FILE_NAME), &seal(&identity));
+    written.map_err(|error| Failure::internal(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn an_identity_is_kept_and_its_loss_noticed() {
+        let directory = tempfile::tempdir().unwrap();
+        assert!(load(&SystemDisk, directory.path()).unwrap().is_none());
+        let identity = NodeIdentity { node_id: 1, cluster_id: "c".to_owned(), shard_count: 8, ..Default::default() };
+        store(&SystemDisk, directory.path(), &identity).unwrap();
+        let found = load(&SystemDisk, directory.path()).unwrap().unwrap();
+        assert_eq!((found.node_id, found.cluster_id.as_str(), found.shard_count), (1, "c", 8));
+        std::fs::create_dir(directory.path().join("shards")).unwrap();
+        std::fs::remove_file(directory.path().join(FILE_NAME)).unwrap();
+        assert_eq!(load(&SystemDisk, directory.path()).unwrap_err().reason, Reason::NodeConflict);
+    }
+
+    #[test]
+    fn only_a_directory_without_a_cluster_is_unused() {
+        let directory = tempfile::tempdir().unwrap();
+        let identity = NodeIdentity { node_id: 1, ..Default::default() };
+        store(&SystemDisk, directory.path(), &identity).unwrap();
+        assert!(!is_unused(
+            &SystemDisk,
+            directory.path(),
+            &NodeIdentity { cluster_id: "c".to_owned(), ..identity.clone() }
+        ));
+        assert!(is_unused(&SystemDisk, directory.path(), &identity));
+        std::fs::create_dir(directory.path().join("shards")).unwrap();
+        assert!(!is_unused(&SystemDisk, directory.path(), &identity));
+    }
+
+    #[test]
+    fn another_format_and_a_damaged_file_are_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let write = |bytes: &[u8]| std::fs::write(directory.path().join(FILE_NAME), bytes).unwrap();
+        write(&NodeIdentity { format_version: FORMAT_VERSION + 1, ..Default::default() }.encode_to_vec());
+        assert!(load(&SystemDisk, directory.path()).unwrap_err().message.contains("a newer version"));
+        write(&NodeIdentity { format_version: 1, ..Default::default() }.encode_to_vec());
+        assert!(load(&SystemDisk, directory.path()).unwrap_err().message.contains("an earlier"));
+        write(b"\xff\xff");
+        assert!(load(&SystemDisk, directory.path()).unwrap_err().message.contains("damaged"));
+    }
+}

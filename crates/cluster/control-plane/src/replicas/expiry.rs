@@ -1,0 +1,85 @@
+//! Removes expired values and idle client sessions: each shard's leader proposes the deletions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_kv::{Transaction, evaluate};
+use cirrus_platform::threads;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, SweepExpired, reply};
+use cirrus_proto::limits::Limits;
+use cirrus_replication::{Replication, Shard};
+use tokio::time::Instant;
+
+use crate::tasks::{Cadence, Next, Task, log_failure};
+use crate::view::ClusterView;
+
+/// A sleeping shard is only checked at one of this many rounds. Reads hide its expired values all the same.
+const SLEEPING_ROUNDS: u64 = 6;
+/// Maximum number of removals in one sweep, so that it never blocks a shard for long.
+const SWEEP_LIMIT: u32 = 1000;
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The task that removes expired data from the shards that this node leads.
+pub struct ExpirySweep {
+    cluster: Arc<ClusterView>,
+    replication: Arc<Replication>,
+    round: u64,
+}
+
+impl ExpirySweep {
+    /// Creates the task from the parts that it uses.
+    pub fn new(cluster: &Arc<ClusterView>, replication: &Arc<Replication>) -> Self {
+        ExpirySweep { cluster: cluster.clone(), replication: replication.clone(), round: 0 }
+    }
+}
+
+impl Task for ExpirySweep {
+    const NAME: &str = "the check for expired data";
+    const CADENCE: Cadence = Cadence::every_ms(500);
+
+    async fn run(&mut self) -> Result<Next, Failure> {
+        let checks_all = self.round.is_multiple_of(SLEEPING_ROUNDS);
+        self.round += 1;
+        let (mut shards, limits) = (self.replication.shards(), self.cluster.limits());
+        shards.retain(|_, shard| checks_all || !shard.is_asleep());
+        // Check all shards on one thread, since changing threads costs more than checking an idle shard. `sweep` reports any failure.
+        let due = threads::spawn_blocking(move || {
+            shards.retain(|_, shard| shard.leads() && is_due(shard, &limits).unwrap_or(true));
+            shards
+        });
+        for (shard_id, shard) in due.await.map_err(Failure::internal)? {
+            if let Err(failure) = sweep(&shard).await {
+                log_failure(shard_id, "removing expired data", &failure);
+            }
+        }
+        Ok(Next::Period)
+    }
+}
+
+async fn sweep(shard: &Shard) -> Result<(), Failure> {
+    loop {
+        let outcome = shard.execute(sweep_command(SWEEP_LIMIT), Instant::now() + COMMAND_TIMEOUT).await?;
+        let Some(reply::Kind::Sweep(swept)) = outcome.reply.kind else {
+            return Err(Failure::internal("a sweep answered with something else"));
+        };
+        metrics::counter!("cirrus_expired_total", "shard" => shard.id().to_string()).increment(swept.removed.into());
+        if !swept.more {
+            return Ok(());
+        }
+    }
+}
+
+fn sweep_command(limit: u32) -> Command {
+    Command::own(Kind::SweepExpired(SweepExpired { limit }))
+}
+
+/// Whether a sweep would remove anything. Evaluates a sweep of one item on the applied state, and discards its effects.
+/// This keeps sweeps out of an idle shard's log. It may wait for the disk.
+fn is_due(shard: &Shard, limits: &Limits) -> Result<bool, Failure> {
+    let view = shard.view();
+    let mut transaction = Transaction::new(&view, shard.clock().head_now(&view)?, limits);
+    let reply = evaluate(&sweep_command(1), &mut transaction)?;
+    Ok(matches!(reply.kind, Some(reply::Kind::Sweep(outcome)) if outcome.removed > 0))
+}

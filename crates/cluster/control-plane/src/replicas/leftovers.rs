@@ -1,0 +1,89 @@
+//! Deletes the data that a split has left in the wrong shard, and the pages that no database or collection uses. Each shard's leader
+//! proposes the deletions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_kv::Transaction;
+use cirrus_platform::threads;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, Done};
+use cirrus_replication::{Replication, Shard};
+use tokio::time::Instant;
+
+use crate::routing::Router;
+use crate::tasks::{Cadence, Next, Task, log_failure, throttle};
+use crate::view::ClusterView;
+
+/// The longest pause between two steps of a sweep.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// A shard looks for replaced pages at one of this many rounds.
+const PAGE_ROUNDS: u64 = 20;
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The task that sweeps the shards that this node leads, one at a time.
+pub struct LeftoverSweep {
+    cluster: Arc<ClusterView>,
+    router: Arc<Router>,
+    replication: Arc<Replication>,
+    round: u64,
+}
+
+impl LeftoverSweep {
+    /// Creates the task from the parts that it uses.
+    pub fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>, replication: &Arc<Replication>) -> Self {
+        LeftoverSweep { cluster: cluster.clone(), router: router.clone(), replication: replication.clone(), round: 0 }
+    }
+
+    async fn sweep_pages(&self, shard: &Arc<Shard>) -> Result<(), Failure> {
+        // A restore of the cluster loads sets that look abandoned, before the entries that publish them.
+        while self.cluster.check_not_restoring(None).is_ok() {
+            // Trying the sweep on the applied state first keeps it out of an idle shard's log.
+            let (began, tried, limits) = (Instant::now(), shard.clone(), self.cluster.limits());
+            let trying = threads::spawn_blocking(move || {
+                let view = tried.view();
+                cirrus_evaluator::sweep_pages(&mut Transaction::new(&view, tried.clock().head_now(&view)?, &limits))
+            });
+            if trying.await.map_err(Failure::internal)??.removed == 0 {
+                return Ok(());
+            }
+            shard.execute(Command::own(Kind::SweepPages(Done {})), began + COMMAND_TIMEOUT).await?;
+            throttle(began, PAUSE_MAX).await;
+        }
+        Ok(())
+    }
+}
+
+impl Task for LeftoverSweep {
+    const NAME: &str = "deleting leftovers";
+    const CADENCE: Cadence = Cadence::every_ms(1000);
+
+    async fn run(&mut self) -> Result<Next, Failure> {
+        self.round += 1;
+        for shard_id in 1..=self.router.shard_count() {
+            let Some(shard) = self.replication.shard(shard_id) else { continue };
+            if let Err(failure) = sweep(&shard).await {
+                log_failure(shard_id, "deleting the leftovers of a split", &failure);
+            }
+            let is_due = (self.round + u64::from(shard_id)).is_multiple_of(PAGE_ROUNDS) && shard.leads();
+            if is_due && let Err(failure) = self.sweep_pages(&shard).await {
+                log_failure(shard_id, "deleting replaced pages", &failure);
+            }
+        }
+        Ok(Next::Period)
+    }
+}
+
+async fn sweep(shard: &Shard) -> Result<(), Failure> {
+    let is_due = || shard.own_slots().map(|own| own.is_some_and(|own| own.has_leftovers) && shard.leads());
+    if is_due()? {
+        tracing::info!(shard = shard.id(), "split: deletes the leftovers");
+    }
+    while is_due()? {
+        let began = Instant::now();
+        shard.execute(Command::own(Kind::SweepLeftovers(Done {})), began + COMMAND_TIMEOUT).await?;
+        throttle(began, PAUSE_MAX).await;
+    }
+    Ok(())
+}

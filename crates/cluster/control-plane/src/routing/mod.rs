@@ -1,0 +1,414 @@
+//! Routes each request to its shard's leader, on this node or another one.
+//!
+//! | file | does |
+//! | --- | --- |
+//! | this one | runs commands and queries, here or by forwarding them |
+//! | `leaders` | finds a shard's leader, and waits for one during an election |
+//! | `shard_map`, `command_shard` | find the shard of a key or a command, and follow splits |
+//! | `catalog` | asks and changes the catalog, and makes all shards require a change |
+//!
+//! All rare or slow branches return boxed futures. Every request's future is as large as its largest branch, and an `async fn` is compiled
+//! again in each crate that awaits it (docs/decisions/0054).
+
+mod catalog;
+pub(crate) mod command_shard;
+mod leaders;
+mod shard_map;
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use cirrus_evaluator::{Claim, Evaluators, ReadOutcome, Running};
+use cirrus_kv::{slots_of_command, slots_of_query};
+use cirrus_proto::internal::v1::{
+    Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, ReadCall, Reply, command, execute_request,
+    execute_response, query, query_result, reply,
+};
+use cirrus_proto::v1::{ReadConsistency, SqlRunRequest};
+use cirrus_proto::{CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Reason, ShardMap, feature_level};
+use cirrus_replication::{Executed, Node, PipelineId, Recipient, Replication, Shard, Submitted};
+use futures::future::BoxFuture;
+use parking_lot::RwLock;
+use tokio::time::Instant;
+use tonic::metadata::MetadataValue;
+
+use self::leaders::LeaderHints;
+use crate::peers::PeerClient;
+use crate::view::ClusterView;
+
+/// How long to wait for the answer to a forwarded request after the node that received it has lost the leadership. A working node answers
+/// within this time. Without this limit, a hung node would hold up the request until its deadline.
+const DEPOSED_GRACE: Duration = Duration::from_millis(500);
+/// How often a forwarded request checks whether the node that received it still leads.
+const DEPOSED_POLL: Duration = Duration::from_millis(100);
+
+/// A result, and the address of the node that returned it if that was another node.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Routed<T> {
+    /// The result.
+    pub value: T,
+    /// The address of the shard's leader, if the request was forwarded there. Clients can send their next request directly to this address.
+    pub leader_address: Option<String>,
+}
+
+impl<T> Routed<T> {
+    /// Wraps an answer that any node can give, for example one that comes from the catalog or covers all shards.
+    pub fn anywhere(value: T) -> Routed<T> {
+        Routed { value, leader_address: None }
+    }
+
+    /// Converts the result, and keeps the address.
+    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Routed<U> {
+        Routed { value: convert(self.value), leader_address: self.leader_address }
+    }
+}
+
+/// The node that serves a request to a shard.
+pub enum Route {
+    /// This node's replica serves it.
+    Here(Arc<Shard>),
+    /// The shard's leader serves it.
+    Leader(Recipient),
+}
+
+/// A command in its shard's mailbox.
+pub struct Queued {
+    submitted: Submitted,
+    running: Running,
+}
+
+impl Queued {
+    /// Waits for the reply.
+    ///
+    /// # Errors
+    /// Like [`Submitted::outcome`].
+    pub async fn outcome(self) -> Result<Executed, Failure> {
+        self.submitted.outcome_holding(self.running).await
+    }
+}
+
+/// Takes requests to the shards that have their keys, and to those shards' leaders.
+pub struct Router {
+    cluster: Arc<ClusterView>,
+    replication: Arc<Replication>,
+    evaluators: Arc<Evaluators>,
+    peers: Arc<PeerClient>,
+    /// Made when it is first needed after the node has joined a cluster.
+    map: OnceLock<RwLock<Arc<ShardMap>>>,
+    hints: LeaderHints,
+    /// Whether to refuse requests to shards without a leader.
+    is_stopping: AtomicBool,
+}
+
+impl Router {
+    /// Creates it from the parts that it uses.
+    pub fn new(
+        cluster: &Arc<ClusterView>,
+        replication: &Arc<Replication>,
+        evaluators: &Arc<Evaluators>,
+        peers: &Arc<PeerClient>,
+    ) -> Arc<Self> {
+        Arc::new(Router {
+            cluster: cluster.clone(),
+            replication: replication.clone(),
+            evaluators: evaluators.clone(),
+            peers: peers.clone(),
+            map: OnceLock::new(),
+            hints: LeaderHints::default(),
+            is_stopping: AtomicBool::new(false),
+        })
+    }
+
+    /// Returns the local replica of a shard if it is the leader.
+    fn local_leader(&self, shard_id: u32) -> Option<Arc<Shard>> {
+        self.replication.shard(shard_id).filter(|shard| shard.leads())
+    }
+
+    /// If this node leads the shard, queues a command there immediately, so that a pipeline's commands keep their order. Otherwise returns
+    /// `None`, and the caller must use [`Self::command`] instead.
+    ///
+    /// # Errors
+    /// Like [`Shard::submit`]; PROCEDURE_SUSPENDED, LIBRARY_BUDGET_EXCEEDED.
+    pub fn submit(
+        &self,
+        shard_id: u32,
+        command: Arc<Command>,
+        deadline: Instant,
+        pipeline: PipelineId,
+    ) -> Option<Result<Queued, Failure>> {
+        let shard = self.local_leader(shard_id)?;
+        let admitted =
+            self.cluster.check_not_restoring(Some(&command)).and_then(|()| self.evaluators.admit(&shard, &command));
+        Some(admitted.and_then(|()| {
+            let running =
+                self.evaluators.shares().enter_now(Claim::of_command(&command), &self.evaluators.rights().policy())?;
+            Ok(Queued { submitted: shard.submit(command, deadline, Some(pipeline))?, running })
+        }))
+    }
+
+    /// Runs a command on its shard's leader. If `may_forward` is set, the leader may be another node, and during an election the command
+    /// waits for the new leader until the deadline. Returns the reply, and the log index at which the command was applied.
+    ///
+    /// # Errors
+    /// The command's own errors; NOT_LEADER, NO_LEADER, MAILBOX_FULL, PROCEDURE_SUSPENDED, LIBRARY_BUSY, LIBRARY_BUDGET_EXCEEDED,
+    /// DEADLINE_EXCEEDED if nothing happened; OUTCOME_UNKNOWN if the command may have had an effect.
+    pub fn command(
+        &self,
+        shard_id: u32,
+        command: Command,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> BoxFuture<'_, Result<Routed<Executed>, Failure>> {
+        Box::pin(self.command_inline(shard_id, command, deadline, may_forward))
+    }
+
+    /// Like [`Self::command`], with the same errors, but saves an allocation. Use it only on the path of clients' requests.
+    pub async fn command_inline(
+        &self,
+        mut shard_id: u32,
+        command: Command,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> Result<Routed<Executed>, Failure> {
+        let command = Arc::new(command);
+        loop {
+            let attempt = match self.route(shard_id, deadline, may_forward, Shard::leads).await? {
+                Route::Here(shard) => self.admit_and_execute(&shard, command.clone(), deadline).await,
+                Route::Leader(leader) => self.forward_command(leader, shard_id, &command, deadline).await,
+            };
+            match attempt {
+                Ok(executed) => return Ok(executed),
+                Err(failure) if failure.shard_count_after_split().is_some() && may_forward => {
+                    let first = slots_of_command(&command).next();
+                    shard_id = self.follow_split(shard_id, first, failure, deadline).await?;
+                }
+                Err(failure) => self.pause_before_retry(shard_id, failure, deadline, may_forward).await?,
+            }
+        }
+    }
+
+    /// On the leader: checks that the command may run, waits for its caller's share, and passes it to the shard.
+    async fn admit_and_execute(
+        &self,
+        shard: &Arc<Shard>,
+        command: Arc<Command>,
+        deadline: Instant,
+    ) -> Result<Routed<Executed>, Failure> {
+        self.cluster.check_not_restoring(Some(&command))?;
+        self.evaluators.admit(shard, &command)?;
+        self.evaluators.entry_applied(&command, deadline).await?;
+        let (shares, policy) = (self.evaluators.shares(), self.evaluators.rights().policy());
+        let running = match &command.kind {
+            Some(command::Kind::SqlRun(request)) => {
+                return self.run_on_connection(shard, &command, request, deadline).await;
+            }
+            // An import that has begun must end before its deadline. Its sender pays afterwards.
+            Some(command::Kind::SqlImport(part)) if part.first_page > 1 => None,
+            // It has had its turn as a query. The debt from that run must not keep it from ever finishing.
+            Some(command::Kind::ReadCall(_)) => None,
+            _ => Some(shares.enter(Claim::of_command(&command), &policy, deadline).await?),
+        };
+        if let Some(command::Kind::Redis(request)) = &command.kind
+            && request.request_id.is_none()
+            && let Some(response) =
+                self.evaluators.read_for_redis(shard, (&command, request), self.cluster.limits(), deadline).await?
+        {
+            return Ok(Routed::anywhere(Executed {
+                reply: Reply { kind: Some(reply::Kind::Redis(response)) },
+                applied_index: 0,
+            }));
+        }
+        shard.execute_holding(command, deadline, running).await.map(Routed::anywhere)
+    }
+
+    /// On the leader: runs a statement of a client's SQL connection, which sends commands of its own.
+    fn run_on_connection<'a>(
+        &'a self,
+        shard: &'a Arc<Shard>,
+        command: &'a Command,
+        request: &'a SqlRunRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Routed<Executed>, Failure>> {
+        Box::pin(async move {
+            let response = self.evaluators.sql_connections().run(shard, command, request, deadline).await?;
+            let kind = reply::Kind::SqlRun(Box::new(response));
+            Ok(Routed::anywhere(Executed { reply: Reply { kind: Some(kind) }, applied_index: 0 }))
+        })
+    }
+
+    fn forward_command<'a>(
+        &'a self,
+        leader: Recipient,
+        shard_id: u32,
+        command: &'a Command,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Routed<Executed>, Failure>> {
+        Box::pin(async move {
+            let kind = Some(execute_request::Kind::Command(command.clone()));
+            let response = self.forward(&leader, ExecuteRequest { shard_id, kind }, deadline).await?;
+            let Some(execute_response::Kind::Reply(reply)) = response.kind else {
+                return Err(Failure::internal(format!("{leader} answered without a reply")));
+            };
+            let executed = Executed { reply, applied_index: response.applied_index };
+            Ok(Routed { value: executed, leader_address: Some(leader.address.to_string()) })
+        })
+    }
+
+    /// Runs a query on a replica that may serve reads with the requested consistency: on this node or, if `may_forward` is set, on another
+    /// one.
+    ///
+    /// # Errors
+    /// The query's own errors; NOT_LEADER, NO_LEADER, MAILBOX_FULL, DEADLINE_EXCEEDED.
+    pub fn query<'a>(
+        &'a self,
+        shard_id: u32,
+        query: &'a Query,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
+        Box::pin(self.query_inline(shard_id, query, deadline, may_forward))
+    }
+
+    /// Like [`Self::query`], with the same errors, but saves an allocation. Use it only on the path of clients' requests.
+    pub async fn query_inline(
+        &self,
+        mut shard_id: u32,
+        query: &Query,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> Result<Routed<QueryResult>, Failure> {
+        self.cluster.check_not_restoring(None)?;
+        let consistency = query.consistency();
+        let is_here = |shard: &Shard| may_read(shard, consistency);
+        loop {
+            let attempt = match self.route(shard_id, deadline, may_forward, is_here).await? {
+                Route::Here(shard) => match self.evaluators.answer(&shard, query, deadline).await {
+                    Ok(ReadOutcome::Done(value)) => Ok(Routed::anywhere(value)),
+                    Ok(ReadOutcome::Deferred) => break,
+                    Err(failure) => Err(failure),
+                },
+                Route::Leader(leader) => self.forward_query(leader, shard_id, query, deadline).await,
+            };
+            match attempt {
+                Ok(result) => return Ok(result),
+                Err(failure) if failure.shard_count_after_split().is_some() && may_forward => {
+                    shard_id = self.follow_split(shard_id, slots_of_query(query), failure, deadline).await?;
+                }
+                Err(failure) => self.pause_before_retry(shard_id, failure, deadline, may_forward).await?,
+            }
+        }
+        self.read_in_transaction(shard_id, query, deadline, may_forward).await
+    }
+
+    /// Runs a read-only call that has met a lock or needs other shards on its home shard's leader.
+    fn read_in_transaction<'a>(
+        &'a self,
+        shard_id: u32,
+        query: &'a Query,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
+        Box::pin(async move {
+            let level = self.replication.feature_level();
+            let Some(query::Kind::Call(request)) = query.kind.as_ref().filter(|_| level >= feature_level::TRANSACTIONS)
+            else {
+                return Err(if level < feature_level::LAYOUT {
+                    Failure::unknown_feature_level()
+                } else {
+                    Failure::cross_shard()
+                });
+            };
+            let kind = Some(command::Kind::ReadCall(ReadCall {
+                request: Some(request.clone()),
+                reports_reads: query.reports_reads,
+            }));
+            let command = Command { kind, caller: query.caller.clone() };
+            let Routed { value, leader_address } = match self.command(shard_id, command, deadline, may_forward).await {
+                // A read changes nothing, so it can simply be retried.
+                Err(failure) if failure.reason == Reason::OutcomeUnknown => {
+                    Err(Failure { reason: Reason::NoLeader, ..failure })
+                }
+                other => other,
+            }?;
+            let kind = match value.reply.kind {
+                Some(reply::Kind::Call(response)) => query_result::Kind::Call(response),
+                Some(reply::Kind::CallWithReads(answer)) => query_result::Kind::CallWithReads(answer),
+                other => return Err(unexpected(other)),
+            };
+            Ok(Routed { value: QueryResult { kind: Some(kind) }, leader_address })
+        })
+    }
+
+    fn forward_query<'a>(
+        &'a self,
+        leader: Recipient,
+        shard_id: u32,
+        query: &'a Query,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
+        Box::pin(async move {
+            let kind = Some(execute_request::Kind::Query(query.clone()));
+            let answer = self.forward(&leader, ExecuteRequest { shard_id, kind }, deadline).await;
+            let response = answer.map_err(|failure| match failure.reason {
+                // A read changes nothing, so after a broken connection it can simply be retried.
+                Reason::OutcomeUnknown => Failure { reason: Reason::NoLeader, ..failure },
+                _ => failure,
+            })?;
+            let Some(execute_response::Kind::Result(value)) = response.kind else {
+                return Err(Failure::internal(format!("{leader} answered without a result")));
+            };
+            Ok(Routed { value, leader_address: Some(leader.address.to_string()) })
+        })
+    }
+
+    /// Wraps a caller's public request for another node of this cluster, marked so that it is not forwarded again.
+    pub fn forwarded<T>(&self, caller: &Caller, message: T) -> tonic::Request<T> {
+        let mut request = crate::peers::request(message);
+        request.metadata_mut().insert(FORWARDED_METADATA, MetadataValue::from_static("1"));
+        request
+            .metadata_mut()
+            .insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&prost::Message::encode_to_vec(caller)));
+        request
+    }
+
+    /// Sends a request to the shard's leader. Gives up if that node has been deposed and does not answer.
+    async fn forward(
+        &self,
+        leader: &Recipient,
+        request: ExecuteRequest,
+        deadline: Instant,
+    ) -> Result<ExecuteResponse, Failure> {
+        let shard_id = request.shard_id;
+        tokio::select! {
+            answered = self.peers.execute(leader, request, deadline) => answered,
+            () = self.deposed(shard_id, leader.node_id) => Err(Failure::new(
+                Reason::OutcomeUnknown,
+                format!("{leader} no longer leads shard {shard_id} and does not answer"),
+            )),
+        }
+    }
+
+    /// Returns after this node has learned of a leader other than this one, and [`DEPOSED_GRACE`] has passed.
+    async fn deposed(&self, shard_id: u32, node_id: u64) {
+        let term = self.leader_of(shard_id).term;
+        let is_other = |node: Node| node.node_id != node_id;
+        loop {
+            tokio::time::sleep(DEPOSED_POLL).await;
+            let view = self.leader_of(shard_id);
+            if view.term > term && view.leader.is_some_and(is_other) {
+                return tokio::time::sleep(DEPOSED_GRACE).await;
+            }
+        }
+    }
+}
+
+/// Whether this node's replica of the shard may serve a read with that consistency. A data shard's learner may still be empty.
+pub(crate) fn may_read(shard: &Shard, consistency: ReadConsistency) -> bool {
+    shard.leads() || consistency == ReadConsistency::Stale && (shard.id() == CATALOG_SHARD || shard.is_established())
+}
+
+/// Creates the failure that reports a shard's unexpected answer.
+pub fn unexpected(answer: impl std::fmt::Debug) -> Failure {
+    Failure::internal(format!("a shard answered with {answer:?}"))
+}

@@ -1,0 +1,188 @@
+//! Writes backups and the archive ([decision 47](../../../../../docs/decisions/0047-a-backup-is-a-base-and-the-log.md)).
+//!
+//! The catalog names the URLs, which operators change through `requests`. For each URL, every node runs three tasks, which share an
+//! `archiver`:
+//!
+//! | file | on | does |
+//! | --- | --- | --- |
+//! | `log` | each shard's leader | writes the shard's new log entries every few seconds |
+//! | `base` | each shard's leader | while a backup is running, copies the shard's state, unless an earlier copy will do |
+//! | `coordinator` | the catalog's leader | begins backups that are due, and completes them at one moment (`cut`); records what can be restored (`coverage`) |
+//!
+//! Progress is stored in the shards (`cirrus_kv::archiving`) and in the catalog, so a later leader goes on where the last one stopped.
+
+pub(crate) mod archiver;
+mod base;
+mod coordinator;
+mod coverage;
+mod cut;
+mod log;
+pub(crate) mod requests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_control_plane::{Cadence, ClusterView, Next, ReplicaReader, Router, Task, Tasks, log_failure};
+use cirrus_kv::archiving;
+use cirrus_platform::threads;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::BackupTarget;
+use cirrus_replication::{Shard, StateView};
+use metrics::Unit;
+use tokio::time::Instant;
+
+use self::archiver::{Archivers, RETRY_PAUSE, note};
+use self::base::BaseCopy;
+use self::coordinator::Coordinator;
+use self::log::LogArchiving;
+use self::requests::Backups;
+
+/// How often the shards are checked for the records of URLs that the cluster no longer uses.
+const FORGET_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The task that starts and stops the tasks for each URL as the catalog changes.
+pub struct BackupSupervisor {
+    cluster: Arc<ClusterView>,
+    router: Arc<Router>,
+    reader: Arc<ReplicaReader>,
+    archivers: Arc<Archivers>,
+    backups: Arc<Backups>,
+    /// By the id and the URL of their archives.
+    running: BTreeMap<(u64, String), Tasks>,
+    forgets_at: Instant,
+}
+
+impl BackupSupervisor {
+    /// Creates it from the parts that it uses.
+    pub fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        reader: &Arc<ReplicaReader>,
+        archivers: &Arc<Archivers>,
+        backups: &Arc<Backups>,
+    ) -> Self {
+        describe_metrics();
+        BackupSupervisor {
+            cluster: cluster.clone(),
+            router: router.clone(),
+            reader: reader.clone(),
+            archivers: archivers.clone(),
+            backups: backups.clone(),
+            running: BTreeMap::new(),
+            forgets_at: Instant::now() + FORGET_INTERVAL,
+        }
+    }
+
+    fn start_tasks(&self, target: &BackupTarget) -> Tasks {
+        let BackupSupervisor { cluster, router, reader, archivers, backups, .. } = self;
+        let (tasks, archiver) = (Tasks::default(), archivers.archiver(target));
+        tasks.start(LogArchiving::new(cluster, router, reader, archivers, &archiver));
+        tasks.start(BaseCopy::new(cluster, archivers, &archiver));
+        tasks.start(Coordinator::new(cluster, archivers, &archiver, backups));
+        tasks
+    }
+
+    /// Lets a shard purge its log again after the cluster has stopped writing to a URL.
+    async fn forget_unused(&self, shard: &Shard) -> Result<(), Failure> {
+        let (state, backups) = (shard.state().clone(), self.cluster.backups());
+        for log in
+            threads::spawn_blocking(move || archiving::logs(&StateView(&state))).await.map_err(Failure::internal)??
+        {
+            // This node's record may be older than the one that began the archive.
+            if backups.version > log.backups_version
+                && !backups.targets.iter().any(|target| target.archive_id == log.archive_id)
+            {
+                note(shard, log.archive_id, None).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn record_metrics(&self, archive: Option<&BackupTarget>) {
+        let seconds_since =
+            |at_ms: Option<u64>| at_ms.map_or(0, |at_ms| self.cluster.now_ms().saturating_sub(at_ms)) as f64 / 1000.0;
+        let until_ms = archive.and_then(|target| {
+            let archiver = self.archivers.archiver(target);
+            // The shards may go on archiving while nothing new becomes restorable. Only the catalog's leader knows that.
+            let restorable_ms = archiver.restorable.lock().until_ms.max(target.last_completed_at_ms);
+            let has_problem = self.cluster.leads_catalog() && !archiver.problems().is_empty();
+            let interrupted = (has_problem && restorable_ms > 0).then_some(restorable_ms);
+            let shards = archiver.shards.lock();
+            shards
+                .values()
+                .filter_map(|shard| shard.backup.as_ref()?.log)
+                .map(|log| log.until_ms)
+                .chain(interrupted)
+                .min()
+        });
+        let backed_up_ms = archive.map(|target| {
+            Some(target.last_completed_at_ms).filter(|at_ms| *at_ms > 0).unwrap_or(target.last_begun_at_ms)
+        });
+        let every_ms = archive.and_then(|target| target.schedule).map_or(0, |schedule| schedule.every_ms);
+        metrics::gauge!("cirrus_archive_lag_seconds").set(seconds_since(until_ms));
+        metrics::gauge!("cirrus_backup_age_seconds").set(seconds_since(backed_up_ms));
+        metrics::gauge!("cirrus_backup_interval_seconds").set(every_ms as f64 / 1000.0);
+    }
+}
+
+impl Task for BackupSupervisor {
+    const NAME: &str = "following the URLs for backups";
+    const CADENCE: Cadence = Cadence::every_ms(200).at_once();
+
+    async fn run(&mut self) -> Result<Next, Failure> {
+        let backups = self.cluster.backups();
+        let key = |target: &BackupTarget| (target.archive_id, target.url.clone());
+        let is_named = |named: &(u64, String)| backups.targets.iter().any(|target| key(target) == *named);
+        if !self.running.keys().all(is_named) {
+            self.forgets_at = Instant::now() + RETRY_PAUSE;
+        }
+        self.running.retain(|key, _| is_named(key));
+        self.archivers.retain(is_named);
+        for target in &backups.targets {
+            if !self.running.contains_key(&key(target)) {
+                self.running.insert(key(target), self.start_tasks(target));
+            }
+        }
+        self.record_metrics(backups.archive());
+        if Instant::now() >= self.forgets_at {
+            self.forgets_at = Instant::now() + FORGET_INTERVAL;
+            for shard in self.archivers.led_shards().into_values() {
+                if let Err(failure) = self.forget_unused(&shard).await {
+                    log_failure(shard.id(), "forgetting an archive", &failure);
+                }
+            }
+        }
+        Ok(Next::Period)
+    }
+}
+
+fn describe_metrics() {
+    metrics::describe_gauge!(
+        "cirrus_archive_lag_seconds",
+        Unit::Seconds,
+        "How far the archive is behind the shards that this node leads"
+    );
+    metrics::describe_gauge!(
+        "cirrus_backup_age_seconds",
+        Unit::Seconds,
+        "Time since the last backup to the archive; 0 without an archive"
+    );
+    metrics::describe_gauge!(
+        "cirrus_backup_interval_seconds",
+        Unit::Seconds,
+        "Time between two scheduled backups; 0 without a schedule"
+    );
+    metrics::describe_counter!(
+        "cirrus_archive_bytes_total",
+        Unit::Bytes,
+        "Size of the chunks and segments that this node has written"
+    );
+    metrics::describe_counter!("cirrus_archive_failures_total", "Failed attempts to write a backup or the archive");
+    metrics::describe_counter!(
+        "cirrus_archive_gaps_total",
+        "Times that a shard purged entries which the archive lacked"
+    );
+    // An alert on an increase needs the value before the first gap.
+    metrics::counter!("cirrus_archive_gaps_total").increment(0);
+}

@@ -1,0 +1,120 @@
+//! Runs one feed for each shard that has subscribers on this node.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use cirrus_control_plane::ReplicaReader;
+use cirrus_proto::internal::v1::{LogCursor, LogSegment};
+use cirrus_proto::{Advice, Failure, Reason};
+use cirrus_replication::LogTail;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::index::Interest;
+use super::shard_feed::{ShardFeed, Subscriber};
+
+/// The pause between two reads of a shard, in which entries gather.
+pub(super) const READ_PAUSE: Duration = Duration::from_millis(3);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// After a shard could not be read for this long, the client should try another node.
+const FAILING_MAX: Duration = Duration::from_secs(5);
+/// After this long without entries, a feed checks that its replica is not cut off.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+
+/// Whether a failure may pass by itself.
+pub(super) fn is_transient(failure: &Failure) -> bool {
+    matches!(failure.advice(), Advice::Retry | Advice::RetryElsewhere)
+}
+
+/// Returns a failure to read a shard, unless it is worth another attempt.
+pub(super) fn tolerate(failure: Failure, failing_since: &mut Option<Instant>) -> Result<(), Failure> {
+    let is_recent = failing_since.get_or_insert_with(Instant::now).elapsed() <= FAILING_MAX;
+    if is_transient(&failure) && is_recent { Ok(()) } else { Err(failure) }
+}
+
+pub(super) struct Feeds {
+    reader: Arc<ReplicaReader>,
+    /// By shard, with the branch of the history to which each belongs.
+    running: Mutex<BTreeMap<u32, (String, Weak<ShardFeed>)>>,
+}
+
+impl Feeds {
+    pub(super) fn new(reader: &Arc<ReplicaReader>) -> Feeds {
+        Feeds { reader: reader.clone(), running: Mutex::default() }
+    }
+
+    /// Subscribes to a shard's feed, which begins at the cursor if it does not run yet. The cursor must be a replica's own position,
+    /// never a client's: a forged one would decide what all later subscribers see. `branch` is the present one.
+    pub(super) fn subscribe(&self, branch: &str, cursor: &LogCursor, interest: &Interest) -> Option<Subscriber> {
+        let mut running = self.running.lock();
+        if let Some((its_branch, feed)) = running.get(&cursor.shard_id)
+            && let Some(feed) = feed.upgrade()
+        {
+            if its_branch != branch {
+                feed.fail(recovered());
+            } else if let Some(subscriber) = feed.subscribe(interest.clone()) {
+                return Some(subscriber);
+            }
+        }
+        let cursor = *cursor;
+        let feed = ShardFeed::new(cursor);
+        running.insert(cursor.shard_id, (branch.to_owned(), Arc::downgrade(&feed)));
+        tokio::spawn(Source { reader: self.reader.clone(), cursor, tail: None }.feed(Arc::downgrade(&feed)));
+        feed.subscribe(interest.clone())
+    }
+}
+
+pub(super) fn recovered() -> Failure {
+    Failure::new(Reason::HistoryPurged, "the cluster was recovered, and may have lost changes that were sent")
+}
+
+/// Where a feed's entries come from: from this node's replica as it applies them, or else from the log of another one.
+struct Source {
+    reader: Arc<ReplicaReader>,
+    cursor: LogCursor,
+    tail: Option<LogTail>,
+}
+
+impl Source {
+    /// Runs until the last subscriber has left, the feed is replaced, or the shard cannot be read.
+    async fn feed(mut self, feed: Weak<ShardFeed>) {
+        let mut failing_since = None;
+        while feed.upgrade().is_some_and(|feed| !feed.has_ended()) {
+            let next = self.next().await;
+            let Some(feed) = feed.upgrade() else { return };
+            match next {
+                Ok(segment) => {
+                    failing_since = None;
+                    self.cursor.finish(&segment);
+                    feed.publish(segment);
+                }
+                Err(failure) => match tolerate(failure, &mut failing_since) {
+                    Ok(()) => tokio::time::sleep(RETRY_PAUSE).await,
+                    Err(failure) => return feed.fail(failure),
+                },
+            }
+        }
+    }
+
+    /// Returns the next entries, or none after a while.
+    async fn next(&mut self) -> Result<LogSegment, Failure> {
+        let Source { reader, cursor, tail } = self;
+        if let Some(mut open) = tail.take().or_else(|| reader.tail_log(cursor.shard_id)) {
+            match tokio::time::timeout(SILENCE_MAX, open.next(cursor)).await {
+                Ok(Ok(Some(segment))) => {
+                    *tail = Some(open);
+                    return Ok(segment);
+                }
+                Err(_) => return Ok(LogSegment::empty_at(cursor)),
+                // Another replica may have what this one lacks.
+                Ok(Ok(None) | Err(_)) => {}
+            }
+        }
+        tokio::time::sleep(READ_PAUSE).await;
+        match reader.await_log(cursor, cursor.index + 1).await?.index > cursor.index {
+            true => reader.read_replicas(cursor).await,
+            false => Ok(LogSegment::empty_at(cursor)),
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! Fills excerpts, from a backup for the past and from the shards' leaders for the present, and answers reads of the past.
+
+pub(crate) mod excerpt;
+
+use std::sync::Arc;
+
+use cirrus_archive::{Archive, base_of, end_of};
+use cirrus_control_plane::{ClusterView, ReplicaReader};
+use cirrus_encryption::Keys;
+use cirrus_evaluator::databases::{database_id, results, statements};
+use cirrus_kv::{View as _, check_key, named_database};
+use cirrus_proto::internal::v1::history_request::Kind;
+use cirrus_proto::internal::v1::{LogCursor, ReadState, Table};
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::{
+    HistoryGetRequest, HistoryGetResponse, HistoryQueryRequest, HistoryQueryResponse, Moment, SlotRange,
+};
+use cirrus_proto::{Failure, Reason, time_with_ms};
+use cirrus_sql::{Databases, Request};
+
+use self::excerpt::{Excerpt, live_value};
+use crate::backup::archiver::Archivers;
+use crate::changes::filter::pair_of;
+use crate::log_reader::LogReader;
+use crate::transactions::ledger::Ledger;
+use crate::transactions::releases::await_releases;
+
+/// A caller's clock may be this far ahead.
+const FUTURE_MS_MAX: u64 = 2000;
+/// Other tasks get the thread after this many pairs.
+const PAIRS_PER_YIELD: usize = 1000;
+
+/// Reads keys, databases and users as they were at a moment.
+pub struct Past {
+    keys: Keys,
+    cluster: Arc<ClusterView>,
+    reader: Arc<ReplicaReader>,
+    archivers: Arc<Archivers>,
+}
+
+impl Past {
+    /// Creates it from the parts that it uses.
+    pub fn new(
+        keys: Keys,
+        cluster: &Arc<ClusterView>,
+        reader: &Arc<ReplicaReader>,
+        archivers: &Arc<Archivers>,
+    ) -> Arc<Self> {
+        Arc::new(Past { keys, cluster: cluster.clone(), reader: reader.clone(), archivers: archivers.clone() })
+    }
+
+    /// Returns a key's value at a past moment.
+    ///
+    /// # Errors
+    /// INVALID_FIELD, HISTORY_PURGED, ARCHIVE_UNAVAILABLE, ARCHIVE_DAMAGED, NO_LEADER, DEADLINE_EXCEEDED.
+    pub async fn get_past(&self, request: HistoryGetRequest) -> Result<HistoryGetResponse, Failure> {
+        let (key, moment) = (request.key, self.checked_moment(request.moment)?);
+        check_key(&key, &self.cluster.limits())?;
+        let mut excerpt =
+            Excerpt::of_one(routing_key(&key), SlotRange::of_key(&key), moment, (Table::Data, vec![key.to_vec()]));
+        self.read_past(&mut excerpt).await?;
+        let live = live_value(excerpt.data(routing_key(&key))?.get(Table::Data, &key)?.as_ref(), moment.at_ms)?;
+        Ok(HistoryGetResponse { pair: live.map(|value| pair_of(key, value)) })
+    }
+
+    /// Reads a database as it was at a past moment, with the schema that it had then. Returns a function that runs the query on it, and
+    /// blocks its thread.
+    ///
+    /// # Errors
+    /// Like [`Self::get_past`], and the query's own errors.
+    pub async fn prepare_query(
+        &self,
+        request: HistoryQueryRequest,
+    ) -> Result<impl FnOnce() -> Result<HistoryQueryResponse, Failure> + Send + use<>, Failure> {
+        let (id, moment) =
+            (database_id(named_database(request.database.as_ref())?), self.checked_moment(request.moment)?);
+        id.check(self.cluster.sql_limits())?;
+        cirrus_kv::statements(&request.statements, &self.cluster.limits())?;
+        let (statements, limits) = (statements(&request.statements, false)?, *self.cluster.sql_limits());
+        let only = (Table::Sql, cirrus_sql::prefixes_of(&id).into());
+        let mut excerpt = Excerpt::of_one(&id.user, SlotRange::of_user(&id.user), moment, only);
+        self.read_past(&mut excerpt).await?;
+        Ok(move || {
+            let found =
+                Databases::new(limits)?.query(excerpt.data(&id.user)?, moment.at_ms, Request::new(&id, &statements))?;
+            Ok(HistoryQueryResponse { results: results(found) })
+        })
+    }
+
+    /// Refuses a moment in the future, which is most likely a time in the wrong zone.
+    pub(crate) fn checked_moment(&self, moment: Option<Moment>) -> Result<Moment, Failure> {
+        let (moment, now_ms) =
+            (moment.ok_or_else(|| Failure::invalid_field("moment", "must be set"))?, self.cluster.now_ms());
+        if moment.at_ms > now_ms + FUTURE_MS_MAX {
+            let problem = format!("{} is in the future: it is {}", time_with_ms(moment.at_ms), time_with_ms(now_ms));
+            return Err(Failure::invalid_field("moment", problem));
+        }
+        Ok(moment)
+    }
+
+    /// Returns the cluster's archive.
+    pub(crate) async fn archive(&self) -> Result<Archive, Failure> {
+        self.cluster.check_has_history()?;
+        let no_archive =
+            || Failure::new(Reason::HistoryPurged, "the cluster has no archive: `cirrus backup create URL` begins one");
+        self.archivers.archiver(self.cluster.backups().archive().ok_or_else(no_archive)?).checked().await
+    }
+
+    pub(crate) fn log_reader(&self) -> LogReader {
+        LogReader::new(&self.cluster, &self.reader, &self.archivers)
+    }
+
+    /// Waits until the logs have all writes to the wanted slots that were committed up to a time.
+    pub(crate) async fn await_releases(
+        &self,
+        is_wanted: impl Fn(SlotRange) -> bool,
+        until_ms: u64,
+    ) -> Result<(), Failure> {
+        await_releases(&self.cluster, &self.reader, is_wanted, until_ms).await
+    }
+
+    /// Fills an excerpt from the last backup before its moments.
+    pub(crate) async fn read_past(&self, excerpt: &mut Excerpt) -> Result<(), Failure> {
+        let archive = self.archive().await?;
+        self.await_releases(|slots| excerpt.has_owner_in(slots), excerpt.latest_ms()).await?;
+        for shard in archive.manifest_until(excerpt.earliest_ms()).await?.shards {
+            let (base, start) = base_of(&shard);
+            if excerpt.owners_in(start.slots).is_empty() {
+                continue;
+            }
+            // The chunks may be newer than `start`.
+            self.reader.check_fits_log(&end_of(&shard)).await?;
+            let mut ledger = Ledger::default();
+            for chunk in &base.chunks {
+                let is_needed = excerpt.may_need(chunk) || Ledger::may_have_locks(chunk);
+                let pairs = if is_needed { archive.read_chunk(&base, chunk).await? } else { continue };
+                ledger.apply(&pairs)?;
+                for pairs in pairs.chunks(PAIRS_PER_YIELD) {
+                    excerpt.apply(pairs, None, &start, (&self.keys, self.cluster.sql_limits()))?;
+                    tokio::task::yield_now().await;
+                }
+            }
+            self.replay_with(excerpt, vec![(start, ledger)]).await?;
+        }
+        Ok(())
+    }
+
+    /// Fills an excerpt of whole users, whose moments must lie after everything. Returns the cursors from which [`Self::replay`] goes on.
+    pub(crate) async fn read_present(&self, excerpt: &mut Excerpt) -> Result<Vec<LogCursor>, Failure> {
+        self.await_releases(|slots| excerpt.has_owner_in(slots), u64::MAX).await?;
+        let starts = self.reader.log_ends(|slots| excerpt.has_owner_in(slots)).await?;
+        for (start, table) in starts
+            .iter()
+            .flat_map(|start| cirrus_kv::tables::with_user_data().map(move |table| (*start, table)))
+            .collect::<Vec<_>>()
+        {
+            let (users, with_pages) = (excerpt.owners_in(start.slots), excerpt.with_pages);
+            let mut next_key = Some(bytes::Bytes::new());
+            while let Some(key) = next_key {
+                let request = ReadState { table: table.into(), start: key, users: users.clone(), with_pages };
+                let answer = self.reader.ask_leader(start.shard_id, Kind::ReadState(request)).await?;
+                if answer.position.and_then(|position| position.slots) != start.slots {
+                    return Err(Failure::new(
+                        Reason::NotReady,
+                        format!("shard {} was split meanwhile: try again", start.shard_id),
+                    ));
+                }
+                let page = answer.page.unwrap_or_default();
+                excerpt.apply(&page.pairs, None, &start, (&self.keys, self.cluster.sql_limits()))?;
+                next_key = page.next_key;
+            }
+        }
+        self.replay(excerpt, starts).await
+    }
+
+    /// Whether a cursor is at a gap in the archive that began after a time.
+    async fn is_gap_after(&self, at_ms: u64, cursor: &LogCursor) -> Result<bool, Failure> {
+        let Some(archiver) = self.cluster.backups().archive().map(|target| self.archivers.archiver(target)) else {
+            return Ok(false);
+        };
+        let end = archiver.checked().await?.end().await?.unwrap_or_default();
+        Ok(end.before_gap(cursor.shard_id, cursor.index).is_some_and(|before| at_ms <= before.until_ms))
+    }
+
+    /// Applies the log after these cursors, through splits, up to all acknowledged changes. Returns the new cursors.
+    pub(crate) async fn replay(
+        &self,
+        excerpt: &mut Excerpt,
+        cursors: Vec<LogCursor>,
+    ) -> Result<Vec<LogCursor>, Failure> {
+        self.replay_with(excerpt, cursors.into_iter().map(|cursor| (cursor, Ledger::default())).collect()).await
+    }
+
+    /// Like [`Self::replay`], but stops after the excerpt's moments, once the owners' locks from before them are released. Each cursor
+    /// comes with its shard's locks.
+    async fn replay_with(
+        &self,
+        excerpt: &mut Excerpt,
+        mut cursors: Vec<(LogCursor, Ledger)>,
+    ) -> Result<Vec<LogCursor>, Failure> {
+        let (mut reader, mut reached) = (self.log_reader(), Vec::new());
+        while let Some((mut cursor, mut ledger)) = cursors.pop() {
+            if excerpt.owners_in(cursor.slots).is_empty() {
+                continue;
+            }
+            let last_index = self.reader.log_end_after(&cursor).await?;
+            'shard: while cursor.index < last_index && !excerpt.owners_in(cursor.slots).is_empty() {
+                let segment = match reader.read(&cursor, 0).await {
+                    Err(failure)
+                        if failure.is_only_purged()
+                            && !excerpt.awaits_release(&ledger, &cursor)
+                            && self.is_gap_after(excerpt.latest_ms(), &cursor).await? =>
+                    {
+                        break;
+                    }
+                    other => other?,
+                };
+                for entry in &segment.entries {
+                    for command in entry.commands(cursor.shard_id) {
+                        if excerpt.ends_before(&command) && !excerpt.awaits_release(&ledger, &cursor) {
+                            break 'shard;
+                        }
+                        ledger.apply(command.effects)?;
+                        excerpt.apply(
+                            command.effects,
+                            Some(&command),
+                            &cursor,
+                            (&self.keys, self.cluster.sql_limits()),
+                        )?;
+                    }
+                    cursors.extend(cursor.pass(entry).map(|child| (child, ledger.clone())));
+                }
+                cursor.finish(&segment);
+                if segment.last_index == segment.after_index {
+                    self.reader.await_log(&cursor, cursor.index + 1).await?;
+                }
+            }
+            reached.push(cursor);
+        }
+        Ok(reached)
+    }
+}

@@ -1,0 +1,60 @@
+//! Waits for the releases of transactions. A client gets its answer at the commit, before the other shards' logs have their parts.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_control_plane::{ClusterView, REQUEST_TIMEOUT, ReplicaReader};
+use cirrus_kv::transactions::locks;
+use cirrus_proto::change_json::transaction_text;
+use cirrus_proto::internal::v1::{ReadState, Table};
+use cirrus_proto::v1::SlotRange;
+use cirrus_proto::{Failure, Reason, feature_level};
+use tokio::time::Instant;
+
+use super::ledger::Ledger;
+
+const FIRST_PAUSE: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
+
+/// Waits until the locks on users in the wanted slots are gone that exist now, and were taken up to a time. Later locks do not matter.
+/// Fails with DEADLINE_EXCEEDED if one of them stays.
+pub(crate) async fn await_releases(
+    cluster: &ClusterView,
+    reader: &ReplicaReader,
+    is_wanted: impl Fn(SlotRange) -> bool,
+    until_ms: u64,
+) -> Result<(), Failure> {
+    if cluster.check_feature_level(feature_level::TRANSACTIONS).is_err() {
+        return Ok(());
+    }
+    let (deadline, mut pause) = (Instant::now() + REQUEST_TIMEOUT, FIRST_PAUSE);
+    let mut awaited: Option<BTreeSet<_>> = None;
+    loop {
+        // The shards are looked up each time, since a split takes locks along.
+        let ends = reader.log_ends(&is_wanted).await?;
+        let reading: Vec<_> = ends.iter().map(|end| read_locks(reader, end.shard_id)).collect();
+        let ledgers = futures::future::try_join_all(reading).await?;
+        let mut held: BTreeSet<_> = ledgers.iter().flat_map(|ledger| ledger.locks_on(&is_wanted, until_ms)).collect();
+        held.retain(|lock| awaited.as_ref().is_none_or(|awaited| awaited.contains(lock)));
+        let Some((transaction_id, _)) = awaited.insert(held).first().copied() else { return Ok(()) };
+        if Instant::now() >= deadline {
+            let text =
+                format!("transaction {} still holds a lock: see `cirrus status`", transaction_text(transaction_id));
+            return Err(Failure::new(Reason::DeadlineExceeded, text));
+        }
+        tokio::time::sleep(pause).await;
+        pause = PAUSE_MAX.min(2 * pause);
+    }
+}
+
+async fn read_locks(reader: &ReplicaReader, shard_id: u32) -> Result<Ledger, Failure> {
+    let (mut ledger, mut next_key) = (Ledger::default(), Some(Bytes::from_static(locks::PREFIX)));
+    while let Some(start) = next_key.filter(|key| key.starts_with(locks::PREFIX)) {
+        let request = ReadState { table: Table::Meta.into(), start, ..ReadState::default() };
+        let page = reader.read_state(shard_id, request).await?;
+        ledger.apply(&page.pairs)?;
+        next_key = page.next_key;
+    }
+    Ok(ledger)
+}

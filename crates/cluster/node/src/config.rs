@@ -1,0 +1,85 @@
+//! A node's settings.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use cirrus_archive::Stores;
+use cirrus_control_plane::{MembershipConfig, ReportedConfig, Timing};
+use cirrus_evaluator::{LogSettings, SuspensionSettings};
+use cirrus_platform::Machine;
+use cirrus_proto::limits::{Limits, SqlLimits};
+use cirrus_security_admin::SecurityConfig;
+use cirrus_storage::StorageConfig;
+
+/// Settings of a node.
+#[derive(Clone)]
+pub struct NodeConfig {
+    /// The node's id, above 0. It is never reused within a cluster.
+    pub node_id: u64,
+    /// The machine on which the node runs.
+    pub machine: Machine,
+    /// Where archives are.
+    pub stores: Stores,
+    /// Directory for all of the node's data.
+    pub data_dir: PathBuf,
+    /// gRPC address at which others reach this node, in the form host:port.
+    pub address: String,
+    /// HTTP address at which others reach this node, in the form host:port.
+    pub http_address: String,
+    /// gRPC addresses of nodes whose cluster this node joins, or with which it creates one.
+    pub join: Vec<String>,
+    /// Number of nodes that create a cluster together, including this one. 0 means that this node does not create a cluster with other
+    /// nodes.
+    pub expected_nodes: u32,
+    /// Whether to create a one-node cluster that no other node can join. If a node has already used the data directory, that node's id
+    /// replaces `node_id`.
+    pub closed: bool,
+    /// Number of data shards, if this node creates a cluster.
+    pub shard_count: u32,
+    /// The node's failure zone, such as its rack. May be empty.
+    pub zone: String,
+    /// Whether to keep the cluster's feature level from rising until an operator finalizes the upgrade.
+    pub preserve_downgrade: bool,
+    /// The configured values of the settings that should be the same on all nodes, by name.
+    pub shared_settings: BTreeMap<String, u64>,
+    /// Limits on requests.
+    pub limits: Limits,
+    /// Limits on databases and the requests to them.
+    pub sql: SqlLimits,
+    /// Settings for heartbeats, elections and snapshots.
+    pub timing: Timing,
+    /// Sizes of caches and buffers.
+    pub storage: StorageConfig,
+    /// When to suspend procedures.
+    pub suspension: SuspensionSettings,
+    /// Retention and streaming limits for procedure logs.
+    pub logs: LogSettings,
+    /// TLS, rights and encryption.
+    pub security: SecurityConfig,
+}
+
+impl NodeConfig {
+    pub(crate) fn membership(&self) -> MembershipConfig {
+        MembershipConfig {
+            join: self.join.clone(),
+            expected_nodes: self.expected_nodes,
+            closed: self.closed,
+            shard_count: self.shard_count,
+            preserve_downgrade: self.preserve_downgrade,
+            needs_tls: self.security.needs_tls,
+            encrypts: self.security.encryption.is_some(),
+            certificate: Arc::new(self.security.clone()),
+        }
+    }
+
+    pub(crate) fn reported(&self) -> ReportedConfig {
+        ReportedConfig {
+            zone: self.zone.clone(),
+            preserve_downgrade: self.preserve_downgrade,
+            would_found_alone: (self.closed || self.expected_nodes == 1)
+                && self.join.iter().all(|address| *address == self.address),
+            shared_settings: self.shared_settings.clone(),
+        }
+    }
+}

@@ -1,0 +1,368 @@
+//! Builds, starts and stops the parts of a node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_control_plane::{
+    Backstop, Calls, CatalogWatcher, ClusterView, Databases, Definitions, ExpirySweep, ForwardedCommands, HealthSource,
+    LayoutEditor, LeftoverSweep, LocalStatus, Membership, PeerClient, Placement, Planner, QuarantineFile, Reconciler,
+    Reconciliation, Recovery, RecoveryPeers, Registrar, ReplicaCreator, ReplicaReader, ReplicaRemoval, RestoreLock,
+    RolloutRunner, Rollouts, Router, ScheduleRunner, SplitReasons, StatusMetrics, Surveyor, Tasks, TimerRunner, Timers,
+    Trends, Verifier,
+};
+use cirrus_evaluator::Evaluators;
+use cirrus_history::{Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, TornSearch, UserRestore};
+use cirrus_proto::Failure;
+use cirrus_replication::Replication;
+use cirrus_security_admin::Security;
+use cirrus_transactions::{Coordinator, Resolver};
+
+use crate::config::NodeConfig;
+use crate::open::{Opened, disk_usage_of, open};
+use crate::restored_security::RestoredSecurity;
+
+/// A running node. It only holds the parts, and none of them depends on it.
+pub struct ClusterNode {
+    replication: Arc<Replication>,
+    evaluators: Arc<Evaluators>,
+    cluster: Arc<ClusterView>,
+    router: Arc<Router>,
+    reader: Arc<ReplicaReader>,
+    databases: Arc<Databases>,
+    definitions: Arc<Definitions>,
+    rollouts: Arc<Rollouts>,
+    calls: Arc<Calls>,
+    timers: Arc<Timers>,
+    backstop: Arc<Backstop>,
+    status: Arc<LocalStatus>,
+    surveyor: Arc<Surveyor>,
+    verifier: Arc<Verifier>,
+    membership: Arc<Membership>,
+    registrar: Arc<Registrar>,
+    placement: Arc<Placement>,
+    forwarded_commands: Arc<ForwardedCommands>,
+    recovery: Arc<Recovery>,
+    recovery_peers: Arc<RecoveryPeers>,
+    archivers: Arc<Archivers>,
+    backups: Arc<Backups>,
+    changes: Arc<ChangeFeed>,
+    past: Arc<Past>,
+    user_restore: Arc<UserRestore>,
+    torn_search: Arc<TornSearch>,
+    cluster_restore: Arc<ClusterRestore>,
+    security: Security,
+    tasks: Arc<Tasks>,
+    /// The tasks that requests need, and that therefore go on while the node hands over its shards.
+    serving: Tasks,
+}
+
+impl ClusterNode {
+    /// Opens the node's storage and starts its replicas. A new node then creates or joins a cluster in the background. Until that is done,
+    /// [`LocalStatus::not_ready`] returns what the node is waiting for.
+    ///
+    /// # Errors
+    /// INVALID_FIELD for an invalid setting, NODE_CONFLICT for a data directory that is incomplete or belongs to another node, INTERNAL if
+    /// storage cannot be opened.
+    pub async fn start(mut config: NodeConfig) -> Result<Arc<ClusterNode>, Failure> {
+        let Opened { replication, evaluators, limits, file, identity, wanted } = open(&mut config)?;
+        let (disk, stores, keys) = (&config.machine.disk, &config.stores, evaluators.rights().keys().clone());
+        let tasks = Arc::new(Tasks::default());
+
+        // The path of a request.
+        let cluster = ClusterView::new(limits, config.sql, &replication, &evaluators);
+        let peers = PeerClient::new(config.machine.connector.clone(), &replication);
+        let router = Router::new(&cluster, &replication, &evaluators, &peers);
+        let watcher = CatalogWatcher::new(&cluster, &router, &replication, &evaluators, &file);
+        let reader = ReplicaReader::new(&cluster, &router, &replication, &peers);
+        let databases = Databases::new(&cluster, &router);
+        let definitions = Definitions::new(&cluster, &router, &evaluators, &databases);
+        let rollouts = Rollouts::new(&cluster, &router, &databases, &definitions);
+        let calls = Calls::new(&cluster, &router, &evaluators, &peers);
+        let timers = Timers::new(&cluster, &router);
+        let serving = Tasks::default();
+        Coordinator::start(&cluster, &router, &replication, &serving);
+
+        // The parts that report their health, and the status that they report to.
+        let settings = Arc::new(config.security.clone());
+        let mut security =
+            Security::new(&settings, disk, &cluster, &router, &reader, &peers, &replication, &evaluators);
+        let archivers = Archivers::new(stores.clone(), &cluster, &replication, &peers);
+        let creator = ReplicaCreator::new(&router, &replication);
+        let trends = Trends::new(disk_usage_of(disk.clone(), config.data_dir.clone()), &replication);
+        let split_reasons = SplitReasons::new(&cluster, &router, &replication);
+        let sources: Vec<Arc<dyn HealthSource>> =
+            vec![security.state().clone(), archivers.clone(), creator.clone(), trends.clone()];
+        let status =
+            LocalStatus::new(config.reported(), sources, &cluster, &router, &replication, &trends, &split_reasons);
+        let surveyor = Surveyor::new(&cluster, &replication, &peers, &status, &watcher);
+        let verifier = Verifier::new(&cluster, &router, &replication, &peers, &status);
+
+        // The quarantine must be in force before any replica runs.
+        let quarantine_file = QuarantineFile::open(disk.clone(), &config.data_dir, evaluators.quarantine().clone());
+        let backstop = Backstop::start(quarantine_file, &cluster, &peers, &status, &serving);
+
+        // Nodes, and where the replicas belong.
+        let registrar = Registrar::new(&cluster, &router, &replication, &peers, &surveyor);
+        let membership =
+            Membership::new(config.membership(), &cluster, &replication, &peers, &file, &registrar, &tasks);
+        let editor = LayoutEditor::new(&cluster, &router, &replication, &surveyor, &watcher);
+        let placement = Placement::new(&cluster, &replication, &surveyor, &editor);
+        let forwarded_commands = ForwardedCommands::new(&registrar, &editor);
+        let recovery_peers = RecoveryPeers::new(&cluster, &router, &replication, &peers, &editor);
+        let steps = Reconciliation::new(security.erasure().clone(), &cluster, &router, &reader, &recovery_peers);
+        let recovery =
+            Recovery::new(steps, archivers.clone(), &cluster, &router, &replication, &editor, &recovery_peers);
+
+        // The history.
+        let backups = Backups::new(stores.clone(), &cluster, &router, &surveyor, &archivers);
+        let changes = ChangeFeed::new(keys.clone(), &cluster, &reader, &archivers);
+        let past = Past::new(keys.clone(), &cluster, &reader, &archivers);
+        let user_restore = UserRestore::new(keys.clone(), &cluster, &router, &past, evaluators.quarantine().clone());
+        let torn_search = TornSearch::new(&reader, &past);
+        let lock = RestoreLock::new(&cluster, &surveyor, &editor, &recovery_peers);
+        let restored = RestoredSecurity::new(&security, &evaluators);
+        let cluster_restore = ClusterRestore::new(stores.clone(), keys, restored, &cluster, &router, &reader, &lock);
+
+        membership.resume(identity, &config.data_dir).await?;
+        watcher.refresh().await?;
+        membership.start();
+        creator.start(wanted, &tasks);
+        watcher.start(&tasks);
+        split_reasons.start(&tasks);
+        security.start(&tasks);
+        tasks.start(Reconciler::new(&cluster, &router, &replication));
+        tasks.start(Planner::new(&cluster, &router, &replication, &surveyor, &watcher, &editor));
+        tasks.start(ReplicaRemoval::new(&cluster, &replication, &peers));
+        tasks.start(trends);
+        tasks.start(LeftoverSweep::new(&cluster, &router, &replication));
+        tasks.start(ExpirySweep::new(&cluster, &replication));
+        tasks.start(Resolver::new(&router, &replication));
+        tasks.start(StatusMetrics::new(&cluster, &router, &replication));
+        tasks.start(ScheduleRunner::new(&cluster, &router, &replication));
+        tasks.start(RolloutRunner::new(&router, &databases, &replication));
+        tasks.start(TimerRunner::new(&cluster, &router, &replication));
+        tasks.start(BackupSupervisor::new(&cluster, &router, &reader, &archivers, &backups));
+        tasks.spawn("cleaning up after calls and queries", evaluators.clone().evict_periodically());
+        Ok(Arc::new(ClusterNode {
+            replication,
+            evaluators,
+            cluster,
+            router,
+            reader,
+            databases,
+            definitions,
+            rollouts,
+            calls,
+            timers,
+            backstop,
+            status,
+            surveyor,
+            verifier,
+            membership,
+            registrar,
+            placement,
+            forwarded_commands,
+            recovery,
+            recovery_peers,
+            archivers,
+            backups,
+            changes,
+            past,
+            user_restore,
+            torn_search,
+            cluster_restore,
+            security,
+            tasks,
+            serving,
+        }))
+    }
+
+    /// The first of three steps that stop the node: ends its tasks, and hands over the leadership of every shard that has another reachable
+    /// voter. The node continues as a follower, and forwards requests to the new leaders.
+    pub async fn hand_over(&self, bound: Duration) {
+        self.tasks.stop();
+        self.placement.hand_over(bound).await;
+    }
+
+    /// From now on, immediately refuses requests to shards without a leader. Also ends requests whose commit is waiting for a quorum that
+    /// cannot be reached.
+    pub async fn turn_away_leaderless(&self) {
+        self.router.stop_waiting_for_leaders();
+        self.replication.stop_stranded().await;
+    }
+
+    /// Stops the Raft groups, and flushes their state to disk. Later requests are refused.
+    pub async fn shutdown(&self) {
+        self.router.stop_waiting_for_leaders();
+        self.replication.shutdown().await;
+        self.serving.stop();
+    }
+
+    /// Returns the node's Raft groups.
+    #[inline]
+    pub fn replication(&self) -> &Arc<Replication> {
+        &self.replication
+    }
+
+    /// Returns the evaluators of the node's shards.
+    #[inline]
+    pub fn evaluators(&self) -> &Arc<Evaluators> {
+        &self.evaluators
+    }
+
+    /// Returns what the node knows about its cluster: nodes, limits, the time.
+    #[inline]
+    pub fn cluster(&self) -> &Arc<ClusterView> {
+        &self.cluster
+    }
+
+    /// Returns the part that takes commands and queries to the shards' leaders.
+    #[inline]
+    pub fn router(&self) -> &Arc<Router> {
+        &self.router
+    }
+
+    /// Returns the part that reads the replicas' logs and states.
+    #[inline]
+    pub fn reader(&self) -> &Arc<ReplicaReader> {
+        &self.reader
+    }
+
+    /// Returns the part that imports, removes and lists databases.
+    #[inline]
+    pub fn databases(&self) -> &Arc<Databases> {
+        &self.databases
+    }
+
+    /// Returns the part that serves libraries, schemas and schedules.
+    #[inline]
+    pub fn definitions(&self) -> &Arc<Definitions> {
+        &self.definitions
+    }
+
+    /// Returns the part that tries schemas and changes their rollouts.
+    #[inline]
+    pub fn rollouts(&self) -> &Arc<Rollouts> {
+        &self.rollouts
+    }
+
+    /// Returns the part that lists and kills calls, and streams their logs.
+    #[inline]
+    pub fn calls(&self) -> &Arc<Calls> {
+        &self.calls
+    }
+
+    /// Returns the part that lists, retries and drops timers and messages.
+    #[inline]
+    pub fn timers(&self) -> &Arc<Timers> {
+        &self.timers
+    }
+
+    /// Returns the part that acts after users' code has crashed or stalled.
+    #[inline]
+    pub fn backstop(&self) -> &Arc<Backstop> {
+        &self.backstop
+    }
+
+    /// Returns the node's own status and readiness.
+    #[inline]
+    pub fn status(&self) -> &Arc<LocalStatus> {
+        &self.status
+    }
+
+    /// Returns the part that collects the status of all nodes.
+    #[inline]
+    pub fn surveyor(&self) -> &Arc<Surveyor> {
+        &self.surveyor
+    }
+
+    /// Returns the part that compares replicas.
+    #[inline]
+    pub fn verifier(&self) -> &Arc<Verifier> {
+        &self.verifier
+    }
+
+    /// Returns the part that creates a cluster, and answers other nodes' greetings.
+    #[inline]
+    pub fn membership(&self) -> &Arc<Membership> {
+        &self.membership
+    }
+
+    /// Returns the part that admits other nodes.
+    #[inline]
+    pub fn registrar(&self) -> &Arc<Registrar> {
+        &self.registrar
+    }
+
+    /// Returns the part that serves operators' requests about nodes, splits, settings and upgrades.
+    #[inline]
+    pub fn placement(&self) -> &Arc<Placement> {
+        &self.placement
+    }
+
+    /// Returns the part that checks the commands of other nodes.
+    #[inline]
+    pub fn forwarded_commands(&self) -> &Arc<ForwardedCommands> {
+        &self.forwarded_commands
+    }
+
+    /// Returns the part that goes on with a minority.
+    #[inline]
+    pub fn recovery(&self) -> &Arc<Recovery> {
+        &self.recovery
+    }
+
+    /// Returns the part that takes the steps of another node's recovery.
+    #[inline]
+    pub fn recovery_peers(&self) -> &Arc<RecoveryPeers> {
+        &self.recovery_peers
+    }
+
+    /// Returns the node's progress with backups.
+    #[inline]
+    pub fn archivers(&self) -> &Arc<Archivers> {
+        &self.archivers
+    }
+
+    /// Returns the part that begins, schedules and stops backups.
+    #[inline]
+    pub fn backups(&self) -> &Arc<Backups> {
+        &self.backups
+    }
+
+    /// Returns the part that streams changes.
+    #[inline]
+    pub fn changes(&self) -> &Arc<ChangeFeed> {
+        &self.changes
+    }
+
+    /// Returns the part that reads the past.
+    #[inline]
+    pub fn past(&self) -> &Arc<Past> {
+        &self.past
+    }
+
+    /// Returns the part that restores users.
+    #[inline]
+    pub fn user_restore(&self) -> &Arc<UserRestore> {
+        &self.user_restore
+    }
+
+    /// Returns the part that finds the transactions which a recovery has torn.
+    #[inline]
+    pub fn torn_search(&self) -> &Arc<TornSearch> {
+        &self.torn_search
+    }
+
+    /// Returns the part that restores a whole cluster.
+    #[inline]
+    pub fn cluster_restore(&self) -> &Arc<ClusterRestore> {
+        &self.cluster_restore
+    }
+
+    /// Returns roles, certificates, keys and erasure.
+    #[inline]
+    pub fn security(&self) -> &Security {
+        &self.security
+    }
+}

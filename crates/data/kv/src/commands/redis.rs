@@ -1,0 +1,59 @@
+//! Describes requests with Redis's commands. `cirrus-redis-commands` runs them.
+
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::limits::Limits;
+use cirrus_proto::routing::{key_of_user, routing_key};
+use cirrus_proto::v1::{Cause, RedisExecuteRequest, RequestId};
+use prost::Message as _;
+
+use super::batch::check_count;
+use super::description::{Cost, Description, Properties, Require, Right, Shards, Space};
+use super::scope::Scope;
+use crate::check_key;
+
+impl Description for RedisExecuteRequest {
+    fn request_id(&self) -> Option<&RequestId> {
+        self.request_id.as_ref()
+    }
+
+    /// The commands name their scripts by hashes, so the sources need not be hashed again.
+    fn without_request_id(&self) -> Option<Kind> {
+        Some(Kind::Redis(RedisExecuteRequest {
+            request_id: None,
+            is_first_attempt: false,
+            scripts: Vec::new(),
+            ..self.clone()
+        }))
+    }
+
+    fn properties(&self) -> Properties {
+        let space = if self.needs_no_space { Space::NotNeeded } else { Space::Needed };
+        Properties::new(Cause::Redis, Shards::Data, Cost::Procedure, space)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Keys(&self.key, &[])
+    }
+
+    fn validate(&self, limits: &Limits) -> Result<(), Failure> {
+        check_key(&self.key, limits)?;
+        if self.within_user && !self.key.starts_with(&key_of_user(routing_key(&self.key))) {
+            return Err(Failure::invalid_field("key", "must begin with a hash tag, since within_user is set"));
+        }
+        if self.units.is_empty() {
+            return Err(Failure::invalid_field("units", "must not be empty"));
+        }
+        check_count(self.units.len().max(self.scripts.len()), limits)?;
+        let (actual, limit) = (self.encoded_len(), 2 * limits.write_set_bytes);
+        if actual > limit {
+            return Err(Failure::too_large(cirrus_proto::Reason::WriteSetTooLarge, "request", actual, limit));
+        }
+        Ok(())
+    }
+
+    /// The other keys are checked while the commands run.
+    fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
+        require(Right::ReadKey(&self.key))
+    }
+}

@@ -1,0 +1,32 @@
+//! What a shard stores and checks for transactions across shards
+//! ([decision 73](../../../../../docs/decisions/0073-transactions-across-shards.md)).
+//!
+//! ```text
+//! home                                                          another shard
+//! Transaction ─► Isolation ─┬─ own key: checked against locks
+//!                           ├─ in RemoteData ◄───── Locked ───── participant::lock
+//!                           └─ else: noted in Needs ─ Lock ────►
+//! commits::store ─────────────────────────────────── Release ──► participant::release
+//! ```
+//!
+//! Invariants:
+//! - A run that has met a lock, or has missed data of another shard, has no effects.
+//! - A lock on a user is exclusive. A lock on a range only keeps writers out: its holder locks each user that it writes.
+//! - Only a Release drops a lock, and it applies its writes only if it finds a lock with one of its tokens.
+
+pub mod commits;
+mod contested;
+mod footprint;
+mod isolation;
+pub mod locks;
+mod needs;
+pub mod participant;
+mod read_ahead;
+mod remote_data;
+
+pub use self::contested::Contested;
+pub use self::footprint::{Footprint, lock_name_of_user};
+pub use self::isolation::{Blocked, Boundary, Interruption, Isolation};
+pub use self::needs::Needs;
+pub use self::remote_data::RemoteData;
+pub use crate::state::isolated::{IsolatedView, Reach, Replay};

@@ -1,0 +1,246 @@
+//! Tests transactions across shards, on shards in memory. The test itself plays the coordinator.
+
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use cirrus_kv::transactions::{
+    Boundary, Footprint, Interruption, Isolation, Reach, RemoteData, commits, locks, participant,
+};
+use cirrus_kv::{MemoryView, Scope, ShardHead, Transaction};
+use cirrus_proto::ShardMap;
+use cirrus_proto::internal::v1::{Effect, KeyRange, Lock, Locked, Release, StoredCommit};
+use cirrus_proto::limits::Limits;
+use cirrus_proto::v1::SlotRange;
+use proptest::prelude::*;
+
+const HOME: u32 = 1;
+const ID: u64 = 7;
+
+struct Cluster {
+    map: ShardMap,
+    shards: BTreeMap<u32, (MemoryView, ShardHead)>,
+    last_token: u64,
+    /// Small, so that scans need several rounds.
+    read_bytes_max: u64,
+}
+
+impl Cluster {
+    fn new(shard_count: u32) -> Cluster {
+        let map = ShardMap::even(shard_count);
+        let shards = map.shards().map(|(id, _)| (id, (MemoryView::new(), ShardHead::default()))).collect();
+        Cluster { map, shards, last_token: 0, read_bytes_max: 40 }
+    }
+
+    fn user_in(&self, shard_id: u32) -> Bytes {
+        (0..).map(|number| Bytes::from(format!("u{number}"))).find(|user| self.map.shard_of(user) == shard_id).unwrap()
+    }
+
+    fn change<T>(&mut self, shard_id: u32, change: impl FnOnce(&mut Transaction<'_>) -> T) -> T {
+        let (state, head) = self.shards.get_mut(&shard_id).unwrap();
+        let mut tx = Transaction::new(state, *head, &Limits::DEFAULT);
+        let result = change(&mut tx);
+        let effects;
+        (effects, *head) = tx.finish();
+        state.apply(&effects);
+        result
+    }
+
+    fn lock(&mut self, shard_id: u32, lock: Lock) -> Locked {
+        self.last_token += 1;
+        let (token, lock) = (self.last_token, Lock { transaction_id: ID, read_bytes_max: self.read_bytes_max, ..lock });
+        self.change(shard_id, |tx| participant::lock(&lock, token, tx).unwrap())
+    }
+
+    fn release(&mut self, shard_id: u32, release: &Release) {
+        self.change(shard_id, |tx| participant::release(release, |write| Ok(Some(write.clone())), tx).unwrap());
+    }
+
+    /// Runs `body` once. Applies its own shard's effects, and returns the others.
+    fn run<T>(
+        &mut self,
+        shard_id: u32,
+        remote: &RemoteData,
+        body: impl Fn(&mut Transaction<'_>) -> T,
+    ) -> Result<(T, Vec<Effect>), Interruption> {
+        let boundary = Boundary { slots: self.map.slots_of(shard_id).unwrap(), is_open: true };
+        let (state, head) = self.shards.get_mut(&shard_id).unwrap();
+        let isolation = Isolation::new(state, head, boundary, Scope::Shard).with_remote(remote);
+        let raised = ShardHead { revision: head.revision.max(remote.revision()), ..*head };
+        let mut tx = Transaction::isolated(&isolation, raised, &Limits::DEFAULT);
+        let result = body(&mut tx);
+        isolation.take_interruption().map_or(Ok(()), Err)?;
+        let mut effects;
+        (effects, *head) = tx.finish();
+        let writes = isolation.take_remote_effects(&mut effects);
+        drop(isolation);
+        state.apply(&effects);
+        Ok((result, writes))
+    }
+
+    /// Runs `body` until it misses nothing, and leaves its locks in place.
+    fn commit<T>(&mut self, body: impl Fn(&mut Transaction<'_>) -> T) -> (T, StoredCommit) {
+        let mut remote = RemoteData::default();
+        for _ in 0..1000 {
+            match self.run(HOME, &remote, &body) {
+                Ok((result, writes)) => {
+                    let receipts = remote.receipts().to_vec();
+                    return (result, StoredCommit { transaction_id: ID, receipts, writes, ..StoredCommit::default() });
+                }
+                Err(Interruption::Incomplete(needs)) => {
+                    for (shard_id, lock) in needs.by_shard(&self.map) {
+                        remote.add(lock.users.clone(), self.lock(shard_id, lock));
+                    }
+                }
+                Err(blocked) => panic!("{blocked:?}"),
+            }
+        }
+        panic!("the transaction does not settle");
+    }
+
+    fn transact<T>(&mut self, body: impl Fn(&mut Transaction<'_>) -> T) -> T {
+        let (result, commit) = self.commit(body);
+        for (shard_id, slots) in self.map.clone().shards() {
+            self.release(shard_id, &commits::release_of(&commit, slots));
+        }
+        assert!(self.shards.values().all(|(_, head)| head.lock_buckets == 0));
+        result
+    }
+
+    fn is_blocked(&mut self, shard_id: u32, body: impl Fn(&mut Transaction<'_>)) -> bool {
+        matches!(self.run(shard_id, &RemoteData::default(), body), Err(Interruption::Blocked(_)))
+    }
+}
+
+fn put(tx: &mut Transaction<'_>, key: &[u8], value: &'static str) -> u64 {
+    tx.put(Bytes::copy_from_slice(key), value.into(), 0, 0).unwrap()
+}
+
+fn scan(tx: &Transaction<'_>, reach: Reach<'_>, start: &[u8], end: Option<&[u8]>, count: usize) -> Vec<(Bytes, Bytes)> {
+    let mut pairs = Vec::new();
+    let mut visit = |key: &[u8], value: Option<cirrus_kv::Value>| {
+        pairs.extend(value.map(|value| (Bytes::copy_from_slice(key), value.value)));
+        if pairs.len() < count { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    };
+    tx.scan_within(reach, start, end, &mut visit).unwrap();
+    pairs
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Put(String, u64),
+    Delete(String),
+    /// Reads a key, and copies its value to the key that it names.
+    Follow(String),
+    Scan(String, Option<String>, usize),
+}
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let key = || "[a-d]{1,2}|\\{[a-c]\\}[a-b]?";
+    let step = prop_oneof![
+        3 => (key(), prop_oneof![Just(0), Just(5000)]).prop_map(|(key, expiry)| Step::Put(key, expiry)),
+        1 => key().prop_map(Step::Delete),
+        1 => key().prop_map(Step::Follow),
+        1 => (key(), proptest::option::of(key()), 1..30usize).prop_map(|(start, end, count)| Step::Scan(start, end, count)),
+    ];
+    proptest::collection::vec(step, 1..10)
+}
+
+fn take(steps: &[Step], tx: &mut Transaction<'_>) -> Vec<(Bytes, Bytes)> {
+    let mut seen = Vec::new();
+    for step in steps {
+        match step.clone() {
+            Step::Put(key, expiry) => _ = tx.put(key.clone().into(), format!("{key}b").into(), expiry, 0).unwrap(),
+            Step::Delete(key) => seen.extend(tx.delete(key.as_bytes()).unwrap().map(|old| (key.into(), old.value))),
+            Step::Follow(key) => {
+                if let Some(found) = tx.get(key.as_bytes()).unwrap() {
+                    tx.put(found.value, key.into(), 0, 0).unwrap();
+                }
+            }
+            Step::Scan(start, end, count) => {
+                seen.extend(scan(tx, Reach::Cluster, start.as_bytes(), end.as_deref().map(str::as_bytes), count));
+            }
+        }
+    }
+    seen
+}
+
+proptest! {
+    #[test]
+    fn five_shards_give_what_one_gives(transactions in proptest::collection::vec(steps(), 1..8)) {
+        let (mut one, mut five) = (Cluster::new(1), Cluster::new(5));
+        for steps in transactions.iter().chain([&vec![Step::Scan(String::new(), None, usize::MAX)]]) {
+            prop_assert_eq!(five.transact(|tx| take(steps, tx)), one.transact(|tx| take(steps, tx)));
+        }
+        let expiring = |cluster: &Cluster| cluster.shards.values().map(|(_, head)| head.expiring_values).sum::<u64>();
+        prop_assert_eq!(expiring(&five), expiring(&one));
+    }
+}
+
+#[test]
+fn a_late_copy_of_a_lock_does_not_apply_the_writes_again() {
+    let mut cluster = Cluster::new(2);
+    let bob = cluster.user_in(2);
+    let ((), commit) = cluster.commit(|tx| _ = put(tx, &bob, "old"));
+    let release = commits::release_of(&commit, SlotRange::ALL);
+    cluster.release(2, &release);
+    cluster.change(2, |tx| put(tx, &bob, "new"));
+    cluster.lock(2, Lock { users: vec![bob.clone()], ..Lock::default() });
+    cluster.release(2, &release);
+    assert_eq!(
+        cluster.change(2, |tx| (tx.get(&bob).unwrap().unwrap().value, tx.head().lock_buckets)),
+        ("new".into(), 0)
+    );
+}
+
+#[test]
+fn a_keys_versions_rise_whichever_shard_writes_it() {
+    let mut cluster = Cluster::new(2);
+    let (ada, bob) = (cluster.user_in(1), cluster.user_in(2));
+    let first = (0..5).map(|_| cluster.change(2, |tx| put(tx, &bob, "1"))).max().unwrap();
+    let second = cluster.transact(|tx| put(tx, &bob, "2"));
+    assert_eq!(cluster.change(2, |tx| tx.get(&bob).unwrap().unwrap().version), second);
+    (0..50).for_each(|_| _ = cluster.change(1, |tx| put(tx, &ada, "3")));
+    let third = cluster.transact(|tx| put(tx, &bob, "4"));
+    assert!(first < second && second < third && third < cluster.change(2, |tx| put(tx, &bob, "5")));
+}
+
+#[test]
+fn a_lock_on_a_user_blocks_all_uses_of_its_keys_and_no_others() {
+    let mut cluster = Cluster::new(1);
+    cluster.lock(1, Lock { users: vec!["bob".into()], ..Lock::default() });
+    assert!(cluster.is_blocked(1, |tx| _ = put(tx, b"x{bob}", "blind")));
+    assert!(cluster.is_blocked(1, |tx| drop(tx.get(b"bob"))));
+    assert!(
+        cluster.is_blocked(1, |tx| drop(scan(tx, Reach::Cluster, b"a", Some(b"b"), 1))),
+        "a{{bob}} may be on its way"
+    );
+    assert!(!cluster.is_blocked(1, |tx| _ = put(tx, b"{ada}", "free")));
+    assert!(!cluster.is_blocked(1, |tx| drop(scan(tx, Reach::Cluster, b"{ada}", Some(b"{ada|"), 1))));
+    assert!(!cluster.is_blocked(1, |tx| drop(scan(tx, Reach::Users(&[b"ada"]), b"", None, 1))));
+}
+
+#[test]
+fn a_lock_on_a_range_blocks_writes_into_it_and_locks_on_users() {
+    let mut cluster = Cluster::new(1);
+    cluster.lock(1, Lock { ranges: vec![KeyRange { start: "b".into(), end: "c".into() }], ..Lock::default() });
+    assert!(cluster.is_blocked(1, |tx| _ = put(tx, b"b1", "new")));
+    assert!(!cluster.is_blocked(1, |tx| drop((tx.get(b"b1"), put(tx, b"c", "outside")))));
+    let (state, head) = &cluster.shards[&1];
+    let holders = |id, footprint| locks::against_lock(state, head.lock_buckets, id, &footprint).unwrap().len();
+    let user = || Footprint::of_key(b"z");
+    assert_eq!([holders(8, user()), holders(ID, user()), holders(8, Footprint::everything())], [1, 0, 0]);
+}
+
+#[test]
+fn a_scan_of_one_user_locks_only_that_user() {
+    let mut cluster = Cluster::new(4);
+    let bob = cluster.user_in(3);
+    cluster.change(3, |tx| put(tx, &bob, "1"));
+    let (pairs, _) = cluster.commit(|tx| scan(tx, Reach::Users(&[&bob]), b"", None, 10));
+    assert_eq!(pairs, [(bob.clone(), "1".into())]);
+    let all = cluster.shards.values().flat_map(|(state, head)| locks::all(state, head.lock_buckets).unwrap());
+    assert_eq!(all.map(|lock| (lock.users, lock.ranges)).collect::<Vec<_>>(), [(vec![bob], vec![])]);
+}

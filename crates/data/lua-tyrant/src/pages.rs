@@ -1,0 +1,157 @@
+//! Detects when pairs that a loop has read in advance are out of date.
+//!
+//! `_foreach`, `_mapreduce` and `_stashforeach` read a page of pairs, then visit these pairs one by one. They must see what is written
+//! during the visits. But reading a page again costs as much as visiting many pairs, and most loops only write the current key. Therefore
+//! each page records the greatest key that was written in its range, and only counts as stale if the loop has not reached that key yet.
+
+use bytes::Bytes;
+use cirrus_lua::extension::{Access, Answer, Operation, Raised, integer, one};
+use mlua::{Lua, Value};
+
+use crate::state::State;
+
+pub(super) const OPERATIONS: &[Operation] =
+    &[Operation::internal("is_stale", 2..=2, 1, is_stale), Operation::internal("leave", 1..=1, 1, leave)];
+
+/// Maximum number of pairs in a page.
+pub(super) const PAGE_PAIRS: usize = 128;
+
+/// A page ends with the pair that brings its size to this many bytes.
+pub(super) const PAGE_BYTES: usize = 128 * 1024;
+
+/// Maximum number of nested loops whose pages are tracked. If there are more, the oldest page always counts as stale.
+const WATCHED_MAX: usize = 8;
+
+/// Where a page's pairs are stored: in the shard or in the stash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Space {
+    Keys,
+    Stash,
+}
+
+/// The current pages of the running call's loops.
+#[derive(Default)]
+pub(crate) struct Pages {
+    /// The tracked pages, the oldest first.
+    watched: Vec<Page>,
+    /// The number of the page that was read last, counted from 1.
+    number: i64,
+}
+
+struct Page {
+    number: i64,
+    space: Space,
+    /// The page contains all pairs after this key, up to `last`. If this is `None`, it begins with the first pair.
+    after: Option<Bytes>,
+    last: Bytes,
+    /// The greatest key in the page's range that was written since the page was read.
+    written: Option<Bytes>,
+}
+
+impl Pages {
+    /// Starts to track a page that a loop has read, instead of the loop's previous page `before`. Returns the new page's number.
+    pub(super) fn enter(&mut self, before: i64, space: Space, after: Option<Bytes>, last: Bytes) -> i64 {
+        self.leave(before);
+        if self.watched.len() == WATCHED_MAX {
+            self.watched.remove(0);
+        }
+        self.number += 1;
+        self.watched.push(Page { number: self.number, space, after, last, written: None });
+        self.number
+    }
+
+    fn leave(&mut self, number: i64) {
+        self.watched.retain(|page| page.number != number);
+    }
+
+    /// Records that a key was written or removed.
+    pub(crate) fn write(&mut self, space: Space, key: &[u8]) {
+        for page in self.watched.iter_mut().filter(|page| page.space == space) {
+            let is_in_page = page.after.as_ref().is_none_or(|after| key > after) && key <= &page.last[..];
+            if is_in_page && page.written.as_ref().is_none_or(|written| key > written) {
+                page.written = Some(Bytes::copy_from_slice(key));
+            }
+        }
+    }
+
+    /// Whether the page's pairs after `key` may have changed.
+    fn is_stale(&self, number: i64, key: &[u8]) -> bool {
+        match self.watched.iter().rfind(|page| page.number == number) {
+            Some(page) => page.written.as_ref().is_some_and(|written| written > key),
+            None => true,
+        }
+    }
+}
+
+/// The arguments of functions that read a page: `(after, pairs, before)`. All are optional.
+pub(super) struct PageRequest {
+    /// The page begins with the first key after this one.
+    pub(super) after: Option<Bytes>,
+    /// Maximum number of pairs.
+    pub(super) pairs: usize,
+    /// The number of the loop's previous page.
+    pub(super) before: i64,
+}
+
+impl PageRequest {
+    pub(super) fn new(lua: &Lua, arguments: &[Value]) -> Result<Self, Raised> {
+        let number = |place: usize| arguments.get(place).and_then(integer);
+        Ok(PageRequest {
+            after: arguments.first().map(|after| cirrus_lua::extension::text(lua, after)).transpose()?.flatten(),
+            pairs: number(1).map_or(PAGE_PAIRS, |pairs| (pairs as usize).clamp(1, PAGE_PAIRS)),
+            before: number(2).unwrap_or(0),
+        })
+    }
+}
+
+/// `is_stale(number, key)`: returns whether the page with this number is stale for a loop that has reached `key`.
+fn is_stale(access: &mut Access<'_, '_>, _lua: &Lua, arguments: &[Value]) -> Answer {
+    let stale = match (integer(&arguments[0]), &arguments[1]) {
+        (Some(number), Value::String(key)) => access.state::<State>()?.pages.is_stale(number, &key.as_bytes()),
+        _ => true,
+    };
+    one(Value::Boolean(stale))
+}
+
+/// `leave(number)`: stops tracking a page, because the loop ended before visiting all its pairs.
+fn leave(access: &mut Access<'_, '_>, _lua: &Lua, arguments: &[Value]) -> Answer {
+    access.state::<State>()?.pages.leave(integer(&arguments[0]).unwrap_or(0));
+    one(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn page(pages: &mut Pages, after: Option<&'static str>, last: &'static str) -> i64 {
+        pages.enter(0, Space::Keys, after.map(Bytes::from), Bytes::from(last))
+    }
+
+    #[test]
+    fn a_page_is_stale_once_a_key_ahead_in_it_was_written() {
+        let mut pages = Pages::default();
+        let number = page(&mut pages, Some("b"), "f");
+        for (written, stale_at_d) in [("a", false), ("b", false), ("d", false), ("g", false), ("e", true), ("c", true)]
+        {
+            pages.write(Space::Stash, b"e");
+            pages.write(Space::Keys, written.as_bytes());
+            assert_eq!(pages.is_stale(number, b"d"), stale_at_d, "{written}");
+        }
+        assert!(!pages.is_stale(number, b"e"));
+    }
+
+    #[test]
+    fn pages_that_are_not_watched_count_as_stale() {
+        let mut pages = Pages::default();
+        let first = page(&mut pages, None, "f");
+        let second = page(&mut pages, None, "f");
+        assert!(!pages.is_stale(first, b"a") && !pages.is_stale(second, b"a"));
+        for _ in 0..WATCHED_MAX - 1 {
+            page(&mut pages, None, "f");
+        }
+        assert!(pages.is_stale(first, b"a") && !pages.is_stale(second, b"a"));
+        pages.leave(second);
+        assert!(pages.is_stale(second, b"a"));
+        assert_eq!(pages.watched.len(), WATCHED_MAX - 1);
+    }
+}

@@ -1,0 +1,35 @@
+//! What Tokyo Tyrant's functions keep in the memory of a runtime.
+
+use cirrus_lua::extension::ExtensionState;
+
+use crate::iteration::Cursor;
+use crate::pages::{Pages, Space};
+use crate::regex::Pattern;
+use crate::stash::Stash;
+
+/// The stash of a cluster with one shard, and the data of the running call.
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) stash: Stash,
+    /// The position from which `_iternext` continues.
+    pub(crate) iterator: Cursor,
+    /// The pattern that `_regex` compiled last.
+    pub(crate) pattern: Option<Pattern>,
+    /// The pages of pairs that the call's loops have read in advance. Each write to a key or to the stash is recorded here, so that a loop
+    /// notices if its page is stale.
+    pub(crate) pages: Pages,
+}
+
+impl ExtensionState for State {
+    fn note_write(&mut self, key: &[u8]) {
+        self.pages.write(Space::Keys, key);
+    }
+
+    fn settle(&mut self, keeps: bool) {
+        if keeps { self.stash.keep() } else { self.stash.undo() }
+    }
+
+    fn end_call(&mut self) {
+        (self.iterator, self.pattern, self.pages) = Default::default();
+    }
+}

@@ -1,0 +1,406 @@
+//! The functions that procedures can call: the modern ones ([`kv`], [`sql`], [`log`]), those of an [`extension`], and functions that do
+//! not access keys ([`pure`]).
+//!
+//! The first two groups are lists of [`Operation`]s. Each virtual machine binds every operation to a Lua function once. While a call runs,
+//! the operations use its [`Access`] to the shard. Every operation checks its number of arguments, and that the call may use each
+//! key.
+
+mod crypto;
+pub(crate) mod extension;
+mod json;
+pub(crate) mod kv;
+pub(crate) mod log;
+pub(crate) mod pure;
+pub(crate) mod redis;
+pub(crate) mod registry;
+pub(crate) mod sql;
+mod status;
+pub(crate) mod timers;
+
+use std::any::Any;
+use std::fmt;
+use std::ops::{ControlFlow, RangeInclusive};
+use std::time::Instant;
+
+use bytes::Bytes;
+use cirrus_kv::{Transaction, Value as Stored};
+use cirrus_proto::{Failure, Reason};
+use mlua::{Function, Lua, MultiValue, Table, Value};
+
+use crate::KeyScope;
+use crate::api::extension::{Extension, ExtensionState};
+use crate::api::sql::Sql;
+use crate::call_log::CallLog;
+use crate::platform::Platform;
+use crate::text::{text, type_name};
+use crate::trace::{self, Trace};
+use crate::vm::budget::CpuBudget;
+use crate::vm::unprotected::unprotected;
+
+/// The running call's access to its shard.
+pub struct Access<'a, 'v> {
+    /// The call's reads and writes.
+    pub transaction: &'a mut Transaction<'v>,
+    /// The keys that the call may use.
+    pub scope: &'a dyn KeyScope,
+    /// The call's CPU time.
+    pub budget: &'a CpuBudget,
+    /// The call's log lines.
+    pub log: CallLog<'a>,
+    /// The shard's databases; `None` if the call cannot use SQL.
+    pub sql: Option<Sql<'a>>,
+    /// `None` if timers and messages are not available.
+    pub(crate) timers: Option<timers::Timers<'a>>,
+    /// Maximum size of a buffer outside Lua's heap, in bytes. This equals the call's memory limit.
+    pub memory_bytes: usize,
+    extension: &'a Extension,
+    state: &'a mut dyn ExtensionState,
+    /// The call's global variables, once its library has been loaded.
+    pub environment: Option<Table>,
+    /// The clock and the random numbers: the node's, or simulated ones in a test.
+    pub platform: Platform,
+    /// The last failure that an operation raised, and its text as the script saw it. If the call's final error message ends with this text,
+    /// the call fails with this failure's reason.
+    pub(crate) raised: Option<(String, Failure)>,
+    /// A failure of the node. The call fails with it, even if the script caught the error.
+    pub(crate) fault: Option<Failure>,
+    trace: Option<&'a Trace>,
+    /// The line that the running operation has logged.
+    logged: String,
+    /// For the trace: the database that the running operation uses, and a description of the statements. Only SQL operations set this.
+    described: Option<(Bytes, String)>,
+}
+
+impl<'a, 'v> Access<'a, 'v> {
+    /// Creates the access for a call without SQL. `state` must come from `extension`.
+    pub fn new(
+        transaction: &'a mut Transaction<'v>,
+        scope: &'a dyn KeyScope,
+        budget: &'a CpuBudget,
+        log: CallLog<'a>,
+        trace: Option<&'a Trace>,
+        extension: &'a Extension,
+        state: &'a mut dyn ExtensionState,
+    ) -> Self {
+        Access {
+            memory_bytes: transaction.limits().call_memory_bytes,
+            transaction,
+            scope,
+            budget,
+            log,
+            sql: None,
+            timers: None,
+            extension,
+            state,
+            environment: None,
+            platform: Platform::default(),
+            raised: None,
+            fault: None,
+            trace,
+            logged: String::new(),
+            described: None,
+        }
+    }
+
+    /// Checks that the call may change a key, and notes the change for the scans that are under way. Every write to a key begins here.
+    fn begin_write(&mut self, key: &[u8]) -> Result<(), Failure> {
+        self.scope.check_write(key)?;
+        self.state.note_write(key);
+        Ok(())
+    }
+
+    /// Stores a value: see [`Transaction::put`].
+    pub fn put(&mut self, key: Bytes, value: Bytes, expires_at_ms: u64, flags: u32) -> Result<u64, Failure> {
+        self.begin_write(&key)?;
+        self.transaction.put(key, value, expires_at_ms, flags)
+    }
+
+    /// Appends to the stored value, keeping its expiry and flags. Returns the new size, in bytes.
+    pub fn append(&mut self, key: Bytes, tail: Bytes) -> Result<usize, Failure> {
+        let (value, expires_at_ms, flags) = match self.transaction.get(&key)? {
+            Some(found) => (Bytes::from([found.value, tail].concat()), found.expires_at_ms, found.flags),
+            None => (tail, 0, 0),
+        };
+        let size = value.len();
+        self.put(key, value, expires_at_ms, flags)?;
+        Ok(size)
+    }
+
+    /// Removes a key: see [`Transaction::delete`].
+    pub fn delete(&mut self, key: &[u8]) -> Result<Option<Stored>, Failure> {
+        self.begin_write(key)?;
+        self.transaction.delete(key)
+    }
+
+    /// Visits the live pairs with `start <= key < end` in byte order, as long as `visit` returns true and the call has CPU time left.
+    pub fn scan(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        mut visit: impl FnMut(&[u8], Bytes) -> mlua::Result<bool>,
+    ) -> Result<(), Raised> {
+        self.scope.check_scan(start, end)?;
+        let mut goes_on = Ok(true);
+        self.transaction.scan_within(self.scope.reach(), start, end, &mut |key, stored| {
+            let stored = stored.filter(|_| self.scope.shows(key));
+            goes_on = check_budget(self.budget).and_then(|()| stored.map_or(Ok(true), |live| visit(key, live.value)));
+            if matches!(goes_on, Ok(true)) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        goes_on?;
+        Ok(())
+    }
+
+    /// Returns the extension's state.
+    ///
+    /// Fails with INTERNAL if the state has another type.
+    pub fn state<S: ExtensionState>(&mut self) -> Result<&mut S, Failure> {
+        let state: &mut dyn Any = &mut *self.state;
+        state.downcast_mut().ok_or_else(|| Failure::internal("the runtime has the state of another extension"))
+    }
+
+    /// Converts a key argument. Checks that the key is neither empty nor too long, and that the call may read it.
+    pub fn key(&self, lua: &Lua, value: &Value) -> Result<Bytes, Raised> {
+        let key = expect_text(lua, "key", value)?;
+        let limit = self.transaction.limits().key_bytes;
+        if key.is_empty() {
+            return Err(Failure::new(Reason::KeyEmpty, "key is empty").with("field", "key").into());
+        }
+        if key.len() > limit {
+            return Err(Failure::too_large(Reason::KeyTooLarge, "key", key.len(), limit).into());
+        }
+        self.scope.check(&key)?;
+        Ok(key)
+    }
+
+    /// Runs one operation for the script. Returns three values: the error to raise, or nil, and the two results of the operation.
+    pub fn enter(&mut self, lua: &Lua, mut arguments: MultiValue) -> mlua::Result<(Value, Value, Value)> {
+        let index = match arguments.pop_front() {
+            Some(Value::Integer(index)) => index as usize,
+            _ => usize::MAX,
+        };
+        let Some(operation) = registry::operation(self.extension, index) else {
+            return Err(mlua::Error::runtime("no such operation"));
+        };
+        // If the trace is full, do not spend time on further steps.
+        self.trace = self.trace.filter(|trace| !trace.is_full());
+        let began = self.trace.map(|_| Instant::now());
+        let arguments = arguments.make_contiguous();
+        let outcome = self.run(operation, lua, arguments);
+        if let (Some(trace), Some(began)) = (self.trace, began) {
+            let (key, described) = self.described.take().unzip();
+            let text = match &outcome {
+                Ok(_) => described.unwrap_or_else(|| std::mem::take(&mut self.logged)),
+                Err(raised) => {
+                    let problem = raised.to_string();
+                    described.map_or_else(|| problem.clone(), |described| format!("{problem}: {described}"))
+                }
+            };
+            let key = key.unwrap_or_else(|| trace::key(lua, arguments));
+            trace.step(operation.full_name(), key, began, text);
+        }
+        let text = match outcome {
+            Ok((first, second)) => return Ok((Value::Nil, first, second)),
+            Err(Raised::Lua(error)) => return Err(error),
+            Err(Raised::Misuse(problem)) => format!("{}: {problem}", operation.name),
+            Err(Raised::Status { text, failure }) => {
+                self.raised = Some((text.clone(), failure));
+                text
+            }
+            Err(Raised::Failure(failure)) => {
+                let text = failure.to_string();
+                // These are failures of the node, not errors in the statement or key, so no script should continue after them.
+                if matches!(failure.reason, Reason::Internal | Reason::NotReady) {
+                    self.fault = Some(failure.clone());
+                }
+                self.raised = Some((text.clone(), failure));
+                text
+            }
+        };
+        Ok((Value::String(lua.create_string(text)?), Value::Nil, Value::Nil))
+    }
+
+    fn run(&mut self, operation: &Operation, lua: &Lua, arguments: &[Value]) -> Answer {
+        check_argument_count(&operation.arguments, arguments.len())?;
+        (operation.run)(self, lua, arguments)
+    }
+}
+
+/// The "table" of operations that scripts cannot use. Only `prelude.luau` and an extension's own Lua code use them.
+pub(crate) const INTERNAL: &str = "(internal)";
+
+/// The end of a range of argument counts that has no maximum.
+pub const MANY: usize = usize::MAX;
+
+/// A function that procedures can call.
+pub struct Operation {
+    /// The global table that contains the function; `None` for a global function.
+    pub(crate) table: Option<&'static str>,
+    pub(crate) name: &'static str,
+    pub(crate) arguments: RangeInclusive<usize>,
+    /// Number of values that it returns: 1 or 2. 0 marks an operation for `prelude.luau`, which returns the error to raise, or nil.
+    pub(crate) returns: u8,
+    run: Run,
+}
+
+/// Runs an operation with its arguments, whose number has been checked.
+pub type Run = fn(&mut Access<'_, '_>, &Lua, &[Value]) -> Answer;
+
+impl Operation {
+    /// Describes a global function with one result.
+    pub const fn global(name: &'static str, arguments: RangeInclusive<usize>, run: Run) -> Operation {
+        Operation { table: None, name, arguments, returns: 1, run }
+    }
+
+    /// Describes an operation that only the Lua code of this crate or of an extension can use.
+    pub const fn internal(name: &'static str, arguments: RangeInclusive<usize>, returns: u8, run: Run) -> Operation {
+        Operation { table: Some(INTERNAL), name, arguments, returns, run }
+    }
+
+    /// Returns the name that scripts use.
+    fn full_name(&self) -> String {
+        match self.table {
+            None | Some(INTERNAL) => self.name.to_owned(),
+            Some(table) => format!("{table}.{}", self.name),
+        }
+    }
+}
+
+/// The results of an operation. For most operations, the second is nil.
+pub type Answer = Result<(Value, Value), Raised>;
+
+/// Returns a single result.
+#[inline]
+pub fn one(value: impl Into<Option<Value>>) -> Answer {
+    Ok((value.into().unwrap_or(Value::Nil), Value::Nil))
+}
+
+/// The reason why an operation did not succeed.
+pub enum Raised {
+    /// The engine or the shard's scope refused the operation. The script can catch this error.
+    Failure(Failure),
+    /// The script itself raised this failure. If it catches the error, it gets `text`.
+    Status {
+        /// The error as the script sees it.
+        text: String,
+        /// The error as the client sees it.
+        failure: Failure,
+    },
+    /// The script passed wrong arguments.
+    Misuse(String),
+    /// An error from Luau: out of memory or time.
+    Lua(mlua::Error),
+}
+
+impl fmt::Display for Raised {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Raised::Failure(failure) => failure.fmt(formatter),
+            Raised::Status { text, .. } | Raised::Misuse(text) => formatter.write_str(text),
+            Raised::Lua(error) => error.fmt(formatter),
+        }
+    }
+}
+
+impl From<Failure> for Raised {
+    fn from(failure: Failure) -> Self {
+        Raised::Failure(failure)
+    }
+}
+
+impl From<mlua::Error> for Raised {
+    fn from(error: mlua::Error) -> Self {
+        Raised::Lua(error)
+    }
+}
+
+fn check_argument_count(expected: &RangeInclusive<usize>, count: usize) -> Result<(), Raised> {
+    if expected.contains(&count) {
+        return Ok(());
+    }
+    Err(Raised::Misuse(format!("expected {}, got {count}", argument_count(expected))))
+}
+
+/// Returns the expected number of arguments in words, for error messages.
+pub fn argument_count(expected: &RangeInclusive<usize>) -> String {
+    match (*expected.start(), *expected.end()) {
+        (1, 1) => "1 argument".to_owned(),
+        (1, MANY) => "at least 1 argument".to_owned(),
+        (least, MANY) => format!("at least {least} arguments"),
+        (least, most) if least == most => format!("{least} arguments"),
+        (least, most) => format!("{least} to {most} arguments"),
+    }
+}
+
+/// Returns the bytes of a string or number argument.
+pub fn expect_text(lua: &Lua, name: &str, value: &Value) -> Result<Bytes, Raised> {
+    text(lua, value)?
+        .ok_or_else(|| Raised::Misuse(format!("{name} must be a string or a number, got {}", type_name(value))))
+}
+
+/// Creates a Lua string.
+pub fn string(lua: &Lua, bytes: &[u8]) -> Result<Value, Raised> {
+    Ok(Value::String(unprotected(lua, bytes.len(), || lua.create_string(bytes))?))
+}
+
+/// Returns the first key after all keys that begin with `prefix`; `None` if there is none.
+pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|&byte| byte != 0xff)?;
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    Some(end)
+}
+
+/// Fails if the CPU time is used up. Rust functions that may run for a long time must call this regularly, since Luau only interrupts Lua
+/// code.
+#[inline]
+pub fn check_budget(budget: &CpuBudget) -> mlua::Result<()> {
+    if budget.is_exhausted() {
+        return Err(mlua::Error::runtime("out of CPU time"));
+    }
+    Ok(())
+}
+
+/// Number of bytes that are processed between two checks of the clock. MD5 takes about a tenth of a millisecond for them.
+pub const PIECE_BYTES: usize = 64 * 1024;
+
+/// Passes bytes to `take` piece by piece, as long as the call has CPU time left.
+pub fn in_pieces(budget: &CpuBudget, bytes: &[u8], mut take: impl FnMut(&[u8])) -> mlua::Result<()> {
+    for piece in bytes.chunks(PIECE_BYTES) {
+        check_budget(budget)?;
+        take(piece);
+    }
+    Ok(())
+}
+
+/// Returns the value of a hexadecimal digit in upper or lower case.
+pub fn hex_value(digit: u8) -> Option<u8> {
+    char::from(digit).to_digit(16).map(|value| value as u8)
+}
+
+/// Defines a function, globally or in a global table, which is created if necessary.
+pub(crate) fn define(
+    lua: &Lua,
+    globals: &Table,
+    table: Option<&str>,
+    name: &str,
+    function: Function,
+) -> mlua::Result<()> {
+    let Some(table) = table else { return globals.raw_set(name, function) };
+    match globals.raw_get::<Option<Table>>(table)? {
+        Some(table) => table.raw_set(name, function),
+        None => globals.raw_set(table, lua.create_table_from([(name, function)])?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_ends_before_the_next_one() {
+        assert_eq!(prefix_end(b"ab"), Some(b"ac".to_vec()));
+        assert_eq!(prefix_end(b"a\xff\xff"), Some(b"b".to_vec()));
+        assert_eq!(prefix_end(b"\xff"), None);
+        assert_eq!(prefix_end(b""), None);
+    }
+}

@@ -1,0 +1,180 @@
+//! Checks an upload, and finds what it exports and requires.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_proto::limits::Limits;
+use cirrus_proto::v1::ProcedureDeclaration;
+use cirrus_proto::{Failure, Reason};
+use mlua::{Table, Value};
+
+use crate::api::extension::Extension;
+use crate::declarations::declarations;
+use crate::errors::{LuaErrorKind, ScriptError, classify, library_invalid};
+use crate::library::{LibrarySource, Requirement, check_library_name, compile, is_export_name, parse_requirement};
+use crate::platform::Platform;
+use crate::vm::machine::{Require, VirtualMachine};
+use crate::vm::modules::Modules;
+
+/// Maximum number of libraries that one library may require, directly or indirectly.
+const REQUIRED_MAX: usize = 16;
+
+/// Maximum number of functions that a library may export.
+const EXPORTS_MAX: usize = 1024;
+
+/// The results of inspecting a source.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Inspected {
+    /// The names of the exported functions, sorted.
+    pub functions: Vec<String>,
+    /// The required libraries, in the order in which the source requires them.
+    pub requires: Vec<Requirement>,
+    /// The declarations in the source's comments, sorted by name.
+    pub declarations: Vec<ProcedureDeclaration>,
+}
+
+/// Finds a library by its name and, if the source specifies one, its version. Returns all libraries that it requires, without duplicates,
+/// followed by the library itself.
+pub type Resolve<'a> = dyn Fn(&str, Option<u64>) -> Result<Vec<LibrarySource>, Failure> + 'a;
+
+/// Compiles a source, runs it in a sandbox with a call's limits and no access to keys, and lists the functions that it exports and the
+/// libraries that it requires.
+///
+/// A library exports the functions in the table that it returns or, if it returns nothing, the global functions that it defines. Functions
+/// whose names begin with `_` or are not identifiers are not exported.
+///
+/// Each library that the source requires while it loads is looked up with `resolve`, once for each different argument. A source that keeps
+/// requiring more libraries eventually exceeds the maximum number of libraries or runs out of time.
+///
+/// Fails with [`Reason::InvalidField`] for an invalid name, [`Reason::LibraryTooLarge`] for a source that is too large, and
+/// [`Reason::LibraryInvalid`] for everything else. If the line of the mistake is known, the `line` metadata contains its number.
+pub fn inspect(
+    name: &str,
+    source: &[u8],
+    limits: &Limits,
+    extension: &Extension,
+    resolve: &Resolve<'_>,
+) -> Result<Inspected, Failure> {
+    check_library_name(name)?;
+    limits.check_source("source", source)?;
+    cirrus_guarded_stack::run(|| load(name, source, limits, extension, resolve))
+}
+
+fn load(
+    name: &str,
+    source: &[u8],
+    limits: &Limits,
+    extension: &Extension,
+    resolve: &Resolve<'_>,
+) -> Result<Inspected, Failure> {
+    let bytecode = compile(name, source)?;
+    let machine = VirtualMachine::new(Arc::default(), Platform::default(), extension).map_err(Failure::internal)?;
+    machine.begin(limits, None).map_err(|error| invalid(name, &error))?;
+    let mut modules = Modules::default();
+    let mut requires: Vec<Requirement> = Vec::new();
+    // Run the source until it requires a library that is not loaded yet. Find that library, then run the source again.
+    let exports = loop {
+        let require = machine.require(&requires, &modules).map_err(|error| invalid(name, &error))?;
+        let loaded = load_once(&machine, name, &bytecode, &require);
+        if machine.budget().is_exhausted() {
+            let limit = Duration::from_millis(limits.call_cpu_ms);
+            return Err(library_invalid(name, format!("{name} did not finish loading within {limit:?}"), None));
+        }
+        match require.missing().map_err(|error| invalid(name, &error))? {
+            None => break loaded.map_err(|error| in_library(name, error))?,
+            Some(written) => requires.push(find(name, &written, &machine, &mut modules, resolve)?),
+        }
+    };
+    if exports.is_empty() {
+        let message = format!(
+            "{name} exports nothing: return a table of functions, or define global functions whose names do not begin with _"
+        );
+        return Err(library_invalid(name, message, None));
+    }
+    let declarations = declarations(name, source, &exports)?;
+    Ok(Inspected { functions: exports, requires, declarations })
+}
+
+fn load_once(
+    machine: &VirtualMachine,
+    name: &str,
+    bytecode: &[u8],
+    require: &Require,
+) -> Result<Vec<String>, ScriptError> {
+    let main = machine.load(name, bytecode)?;
+    let defined = machine.define(name, &main, Some(require))?;
+    functions_of(&defined.exports, name, machine)
+}
+
+/// Finds a library that a source requires, and loads it together with its own requirements.
+fn find(
+    name: &str,
+    written: &str,
+    machine: &VirtualMachine,
+    modules: &mut Modules,
+    resolve: &Resolve<'_>,
+) -> Result<Requirement, Failure> {
+    let about = |failure: Failure| {
+        let message = format!("{name} requires {written:?}: {}", failure.message);
+        library_invalid(name, message, None).with("required", written)
+    };
+    let (required, version) = parse_requirement(written).map_err(about)?;
+    let found = resolve(required, version).map_err(|failure| match failure.reason {
+        Reason::Internal => failure,
+        _ => about(failure),
+    })?;
+    let version = found.last().map_or(0, |library| library.version);
+    for library in &found {
+        if modules.get(&library.name, library.version).is_some() {
+            continue;
+        }
+        if modules.len() >= REQUIRED_MAX {
+            let message =
+                format!("{name} requires more than {REQUIRED_MAX} libraries, those that they require included");
+            return Err(library_invalid(name, message, None).with("limit", REQUIRED_MAX));
+        }
+        let bytecode = compile(&library.name, &library.source)?;
+        let defined = machine
+            .load(&library.name, &bytecode)
+            .map_err(ScriptError::Lua)
+            .and_then(|main| machine.define_pinned(library, &main, modules));
+        modules.insert(library, defined.map_err(|error| about(in_library(&library.name, error)))?.exports);
+    }
+    Ok(Requirement { written: written.to_owned(), name: required.to_owned(), version })
+}
+
+fn invalid(name: &str, error: &mlua::Error) -> Failure {
+    match classify(error, name) {
+        LuaErrorKind::OutOfMemory => library_invalid(name, format!("{name} uses up a call's memory as it loads"), None),
+        LuaErrorKind::Raised { message, line } => library_invalid(name, message, line),
+    }
+}
+
+fn in_library(name: &str, error: ScriptError) -> Failure {
+    match error {
+        ScriptError::Lua(error) => invalid(name, &error),
+        ScriptError::Failure(failure) => failure,
+    }
+}
+
+fn functions_of(exports: &Table, library: &str, machine: &VirtualMachine) -> Result<Vec<String>, ScriptError> {
+    let mut names = Vec::new();
+    for pair in exports.pairs::<Value, Value>() {
+        let (Value::String(name), Value::Function(_)) = pair? else {
+            if machine.budget().is_exhausted() {
+                break;
+            }
+            continue;
+        };
+        let Ok(name) = name.to_str() else { continue };
+        if is_export_name(&name) {
+            names.push(name.to_owned());
+        }
+        if names.len() > EXPORTS_MAX {
+            let message = format!("{library} exports more than {EXPORTS_MAX} functions");
+            return Err(library_invalid(library, message, None).into());
+        }
+    }
+    names.sort_unstable();
+    Ok(names)
+}

@@ -1,0 +1,111 @@
+//! Runs Lua procedures: functions of uploaded libraries, which read and write keys and databases on the node that stores them.
+//!
+//! This crate contains the Luau virtual machines, the limits on scripts, and the functions that scripts can call: the modern API (`kv.get`,
+//! `kv.put`, …; see `api/kv.rs`), and functions that do not access keys, such as `json` and `crypto` (`api/pure.rs`). An [`Extension`] adds
+//! further ones, as `cirrus-lua-tyrant` does. For SQL, this crate only defines an interface, [`SqlDatabases`], which `cirrus-evaluator`
+//! implements.
+//!
+//! [`inspect()`] checks an upload: the source must compile, load within a call's limits, and export something. It also finds the libraries
+//! that the source requires, and pins their versions. [`Runtime::call`] runs a call in these steps:
+//!
+//! ```text
+//! source ─compile─► bytecode ─load─► main function            cached by library name and version
+//!   new environment ─► run main: defines the functions         on each call; required libraries come first
+//!   the named function (key, args…) ─► kv.*, _get, … ─► Transaction
+//!                                      sql.* ─► SqlDatabases ─► the same Transaction
+//!   result ─► bytes, or a value with its type
+//! ```
+//!
+//! Invariants:
+//! - Calls share only what they store: keys, databases, and the extension's state in the leader's memory. Each call has its own
+//!   variables, and all objects that calls have in common are read-only.
+//! - Every call ends. Luau interrupts the script regularly to check its CPU time. Once the call has used up its limit, every interrupt
+//!   raises an error, so `pcall` cannot keep the call alive. A call's memory, result and writes are limited, too.
+//! - A call can be watched and killed from other threads ([`CallControl`]). Once a kill is accepted, the call always fails.
+//! - A call writes only through its `Transaction` and to that state. If it fails, the caller discards the transaction and the runtime
+//!   undoes the changes to the state, so nothing remains.
+//! - A script can only access the keys and databases that its [`KeyScope`] allows.
+//!
+//! A call may use the clock and random numbers, unlike in systems that run scripts on every replica: only one node runs the call, and the
+//! Raft log carries its effects to the others.
+//!
+//! Luau interrupts a script at function calls, returns, loop iterations and steps of a pattern search. `compiling/` adds safepoints to long
+//! sequences of other instructions. Interrupts do not limit the compiler, so that module also prevents sources from keeping it busy for
+//! long. Users' code is compiled and run on the large stack of `cirrus-guarded-stack`.
+//!
+//! Lint, the test runner and the types for editors are in `cirrus-lua-tools`.
+//!
+//! Next stop on a request's path: the executor proposes the transaction's effects to Raft (`cirrus-replication`).
+
+mod api;
+mod call_log;
+mod compiling;
+mod control;
+mod databases;
+mod declarations;
+mod errors;
+mod handlers;
+mod inspect;
+mod invocation;
+mod library;
+mod parameters;
+mod path;
+mod platform;
+mod runtime;
+mod text;
+mod trace;
+mod values;
+mod vm;
+mod walk;
+
+pub use api::extension::Extension;
+pub use call_log::{LogLevel, LogLine, LogSink};
+pub use cirrus_kv::{AnyKey, KeyScope};
+pub use control::{CallControl, RunningCall};
+pub use databases::{SqlDatabases, SqlOutcome, SqlRequest};
+pub use handlers::{Handlers, check_trigger, fit_arguments};
+pub use inspect::{Inspected, Resolve, inspect};
+pub use invocation::{Arguments, CallOutcome, CallResult, Invocation};
+pub use library::{LibrarySource, Requirement, check_library_name};
+pub use parameters::check_arguments;
+pub use runtime::Runtime;
+pub use trace::{Step, Trace};
+
+/// What is needed to write the functions of an [`Extension`].
+pub mod extension {
+    pub use crate::api::extension::ExtensionState;
+    pub use crate::api::kv::get;
+    pub use crate::api::log::write as write_line;
+    pub use crate::api::pure::list;
+    pub use crate::api::{
+        Access, Answer, MANY, Operation, PIECE_BYTES, Raised, Run, check_budget, expect_text, hex_value, in_pieces,
+        one, prefix_end, string,
+    };
+    pub use crate::compiling::{Levels, Safepoints, bytecode};
+    pub use crate::errors::call_memory;
+    pub use crate::text::{integer, text, type_name};
+    pub use crate::vm::budget::CpuBudget;
+    pub use crate::vm::machine::run_prelude;
+    pub use crate::vm::unprotected::unprotected;
+}
+
+/// Reads Luau's bytecode.
+pub mod bytecode {
+    pub use crate::compiling::chunk::{Chunk, Function, Local, Unreadable};
+}
+
+/// The sandbox itself, for tools that look into it or run their own code in it.
+pub mod sandbox {
+    pub use crate::api::argument_count;
+    pub use crate::api::pure::{Context, Returned};
+    pub use crate::api::redis::{redis_command, redis_reply};
+    pub use crate::api::registry::signatures;
+    pub use crate::api::sql::Sql;
+    pub use crate::call_log::CallLog;
+    pub use crate::errors::{LuaErrorKind, PRELUDE, ScriptError, classify, library_invalid};
+    pub use crate::library::{compile, parse_requirement};
+    pub use crate::platform::Platform;
+    pub use crate::values::{from_lua, to_lua};
+    pub use crate::vm::machine::{Defined, Require, VirtualMachine};
+    pub use crate::vm::modules::Modules;
+}

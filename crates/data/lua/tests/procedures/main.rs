@@ -1,0 +1,21 @@
+//! Tests what uploaded libraries can do, and what they cannot.
+
+#![allow(clippy::unwrap_used)]
+
+mod crypto;
+mod declared;
+mod generated;
+mod hostile;
+mod isolation;
+mod json;
+mod key_value;
+mod libraries;
+mod log;
+mod results;
+mod shard;
+mod sql;
+mod status;
+mod sweeps;
+mod values;
+
+use cirrus_lua_tyrant::EXTENSION;

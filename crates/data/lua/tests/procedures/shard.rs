@@ -1,0 +1,267 @@
+//! A shard in memory, with a runtime for its calls.
+
+use std::cell::Cell;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_kv::{MemoryView, Moment, ShardHead, Transaction, Value, View, ViewError, Visit};
+use cirrus_lua::{Arguments, CallResult, Invocation, LibrarySource, LogSink, Runtime, SqlDatabases, Trace, inspect};
+use cirrus_proto::internal::v1::{OwnSlots, Table};
+use cirrus_proto::limits::Limits;
+use cirrus_proto::v1::{LuaValue, ProcedureDeclaration};
+use cirrus_proto::{Failure, Reason};
+
+use super::EXTENSION;
+
+pub(crate) struct Shard {
+    view: MemoryView,
+    head: ShardHead,
+    limits: Limits,
+    runtime: Runtime,
+    versions: Vec<Bytes>,
+    /// Number of effects of the last successful call.
+    pub(crate) effects: usize,
+    /// CPU time of the last successful call.
+    pub(crate) cpu: Duration,
+    /// Number of stored pairs that the last call's scans read.
+    pub(crate) pairs_scanned: usize,
+    /// Whether the next calls are dry runs. (Their writes are applied nevertheless, which a real caller would not do.)
+    pub(crate) dry_run: bool,
+    /// The key of the next calls.
+    pub(crate) key: Bytes,
+    /// Further keys for the next calls.
+    pub(crate) more_keys: Vec<Bytes>,
+    /// The maximum elapsed time of the next calls; see [`Invocation::patience`].
+    pub(crate) patience: Option<Duration>,
+    /// The databases for the next calls.
+    pub(crate) databases: Option<Box<dyn SqlDatabases>>,
+    /// The prefix of keys in another shard.
+    pub(crate) keys_elsewhere: Vec<u8>,
+    /// Records the steps of the next calls.
+    pub(crate) trace: Option<Trace>,
+}
+
+/// Keys with this prefix are in another shard.
+pub(crate) const ELSEWHERE: &[u8] = b"elsewhere";
+
+/// Limits with enough time for any correct call, even on a slow and busy machine.
+pub(crate) const AMPLE_CPU: Limits = Limits { call_cpu_ms: 30_000, ..Limits::DEFAULT };
+
+impl Shard {
+    /// Creates a shard whose calls have plenty of time.
+    pub(crate) fn new() -> Self {
+        Self::with_limits(AMPLE_CPU)
+    }
+
+    /// Creates a shard with the default limits, for calls that may run out of time.
+    pub(crate) fn hurried() -> Self {
+        Self::with_limits(Limits::DEFAULT)
+    }
+
+    pub(crate) fn with_limits(limits: Limits) -> Self {
+        let mut head = ShardHead::default();
+        head.advance_to(Moment { now_ms: 1_000_000 });
+        let view = MemoryView::new();
+        Shard {
+            view,
+            head,
+            limits,
+            runtime: Runtime::new(limits, &EXTENSION, 0),
+            versions: Vec::new(),
+            effects: 0,
+            cpu: Duration::ZERO,
+            pairs_scanned: 0,
+            dry_run: false,
+            key: Bytes::from_static(b"k"),
+            more_keys: Vec::new(),
+            patience: None,
+            databases: None,
+            keys_elsewhere: ELSEWHERE.to_vec(),
+            trace: None,
+        }
+    }
+
+    /// Sends the log lines of all calls to `log`.
+    pub(crate) fn with_log(self, log: std::sync::Arc<dyn LogSink>) -> Self {
+        Shard { runtime: self.runtime.with_log(log), ..self }
+    }
+
+    /// Calls the function `main` of the source, and returns the result as text.
+    pub(crate) fn main(&mut self, source: &str, args: &[&[u8]]) -> Result<String, Failure> {
+        self.call(source, "main", args).map(|result| String::from_utf8_lossy(&result).into_owned())
+    }
+
+    /// Runs `body` as a function with the parameter `key` and further arguments.
+    pub(crate) fn run(&mut self, body: &str) -> Result<String, Failure> {
+        self.main(&format!("function main(key, ...)\n{body}\nend"), &[])
+    }
+
+    /// Calls a function of the source, which becomes a new version of the library `lib`. Applies the call's writes if it succeeds.
+    pub(crate) fn call(&mut self, source: &str, function: &str, args: &[&[u8]]) -> Result<Bytes, Failure> {
+        let library = self.library(source);
+        self.invoke_strings(&library, &[], function, args)
+    }
+
+    /// Calls a function of a library that requires others. Passes no arguments except the key.
+    pub(crate) fn call_required(
+        &mut self,
+        library: &LibrarySource,
+        required: &[LibrarySource],
+        function: &str,
+    ) -> Result<Bytes, Failure> {
+        self.invoke_strings(library, required, function, &[])
+    }
+
+    /// Like [`call`](Self::call), but with typed arguments and result, which are checked against the source's declarations.
+    pub(crate) fn call_typed(
+        &mut self,
+        source: &str,
+        function: &str,
+        arguments: Arguments<'_>,
+    ) -> Result<LuaValue, Failure> {
+        let library = self.library(source);
+        let resolve = |_: &str, _| Err(Failure::internal("nothing is required here"));
+        let declarations = inspect("lib", &library.source, &self.limits, &EXTENSION, &resolve)?.declarations;
+        let declaration = declarations.iter().find(|declaration| declaration.name == function);
+        match self.invoke(&library, &[], function, declaration, arguments, true)? {
+            CallResult::Value(value) => Ok(value),
+            CallResult::Bytes(bytes) => panic!("{bytes:?} where a value was asked for"),
+        }
+    }
+
+    fn library(&mut self, source: &str) -> LibrarySource {
+        let source = Bytes::copy_from_slice(source.as_bytes());
+        let version = self.versions.iter().position(|known| *known == source).unwrap_or_else(|| {
+            self.versions.push(source.clone());
+            self.versions.len() - 1
+        });
+        LibrarySource { name: "lib".to_owned(), version: version as u64 + 1, source, requires: Vec::new() }
+    }
+
+    fn invoke_strings(
+        &mut self,
+        library: &LibrarySource,
+        required: &[LibrarySource],
+        function: &str,
+        args: &[&[u8]],
+    ) -> Result<Bytes, Failure> {
+        let args: Vec<Bytes> = args.iter().map(|&arg| Bytes::copy_from_slice(arg)).collect();
+        match self.invoke(library, required, function, None, Arguments::Strings(&args), false)? {
+            CallResult::Bytes(bytes) => Ok(bytes),
+            CallResult::Value(value) => panic!("{value:?} was not asked for"),
+        }
+    }
+
+    fn invoke(
+        &mut self,
+        library: &LibrarySource,
+        required: &[LibrarySource],
+        function: &str,
+        declaration: Option<&ProcedureDeclaration>,
+        arguments: Arguments<'_>,
+        typed_result: bool,
+    ) -> Result<CallResult, Failure> {
+        let elsewhere = &self.keys_elsewhere[..];
+        let scope = |key: &[u8]| match key.starts_with(elsewhere) {
+            true => Err(Failure::new(Reason::CrossShard, "the key lies in another shard")),
+            false => Ok(()),
+        };
+        let view = Counting { view: &self.view, pairs_scanned: Cell::new(0) };
+        let mut transaction = Transaction::new(&view, self.head, &self.limits);
+        let invocation = Invocation {
+            library,
+            required,
+            function,
+            declaration,
+            key: &self.key,
+            more_keys: &self.more_keys,
+            arguments,
+            typed_result,
+            trace: self.trace.as_ref(),
+            handlers: None,
+            dry_run: self.dry_run,
+            patience: self.patience,
+        };
+        let databases = self.databases.as_mut().map(|databases| &mut **databases as &mut dyn SqlDatabases);
+        let outcome = self.runtime.call(invocation, &mut transaction, &scope, databases);
+        self.pairs_scanned = view.pairs_scanned.get();
+        let outcome = outcome?;
+        let (effects, head) = transaction.finish();
+        self.effects = effects.len();
+        self.cpu = outcome.cpu;
+        self.view.apply(&effects);
+        self.head = head;
+        Ok(outcome.result)
+    }
+
+    pub(crate) fn value(&self, key: &[u8]) -> Option<Value> {
+        Transaction::new(&self.view, self.head, &self.limits).get(key).unwrap()
+    }
+
+    pub(crate) fn text(&self, key: &[u8]) -> Option<String> {
+        self.value(key).map(|value| String::from_utf8_lossy(&value.value).into_owned())
+    }
+
+    pub(crate) fn put(&mut self, key: &[u8], value: &[u8]) {
+        let mut transaction = Transaction::new(&self.view, self.head, &self.limits);
+        transaction.put(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value), 0, 0).unwrap();
+        let (effects, head) = transaction.finish();
+        self.view.apply(&effects);
+        self.head = head;
+    }
+
+    /// Gives the upper half of the slots to another shard. Their keys stay as leftovers.
+    pub(crate) fn split(&mut self) {
+        self.head.own_slots = Some(OwnSlots { first: 0, last: 8191, shard_count: 2, has_leftovers: true });
+    }
+
+    pub(crate) fn advance_clock(&mut self, by_ms: u64) {
+        self.head.advance_to(Moment { now_ms: self.head.clock_ms + by_ms });
+    }
+}
+
+/// A view that counts the scanned pairs, and cannot read the key "unreadable".
+struct Counting<'a> {
+    view: &'a MemoryView,
+    pairs_scanned: Cell<usize>,
+}
+
+impl View for Counting<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        if key == b"unreadable" {
+            return Err(ViewError("not in memory".to_owned()));
+        }
+        self.view.get(table, key)
+    }
+
+    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+        self.view.scan(table, start, end, &mut |key, value| -> ControlFlow<()> {
+            self.pairs_scanned.set(self.pairs_scanned.get() + 1);
+            visit(key, value)
+        })
+    }
+}
+
+/// Returns the reason and the message of a call that must fail.
+pub(crate) fn failed(outcome: Result<String, Failure>) -> (Reason, String) {
+    let failure = outcome.unwrap_err();
+    (failure.reason, failure.message)
+}
+
+/// Runs the bodies one after another in one shard, and compares what they return.
+pub(crate) fn answers(cases: &[(&str, &str)]) {
+    let mut shard = Shard::new();
+    for (body, expected) in cases {
+        assert_eq!(shard.run(body).as_deref(), Ok(*expected), "{body}");
+    }
+}
+
+/// Runs bodies that each use a function wrongly, and compares the errors.
+#[allow(dead_code, reason = "the tests of `cirrus-lua-tyrant` share this file")]
+pub(crate) fn misuses(cases: &[(&str, &str)]) {
+    let mut shard = Shard::new();
+    for (body, expected) in cases {
+        assert_eq!(failed(shard.run(body)), (Reason::ProcedureFailed, format!("lib:2: {expected}")), "{body}");
+    }
+}

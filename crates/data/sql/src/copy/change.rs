@@ -1,0 +1,99 @@
+//! Turns the pages of a private copy into the messages that store them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cirrus_kv::View;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{SqlChange, StagedPages, StoredDatabase, Table};
+
+use crate::DatabaseId;
+use crate::sqlite::file::Written;
+use crate::storage::keys::{entry_key, page_key, page_prefix};
+use crate::storage::page;
+use crate::storage::stored::new_generation;
+
+/// Maximum size of the pages in one part, in bytes. It is small, so that other users' requests are replicated between the parts.
+const PART_BYTES: usize = 512 << 10;
+
+/// What a private copy has changed.
+pub struct PendingChange {
+    snapshot: Arc<dyn View + Send + Sync>,
+    id: DatabaseId,
+    before: Option<StoredDatabase>,
+    entry: StoredDatabase,
+    written: Written,
+    /// Number and size of the pages in the parts so far.
+    staged_pages: u32,
+    staged_bytes: u64,
+}
+
+impl PendingChange {
+    /// Returns `None` if nothing has changed.
+    pub(super) fn new(
+        snapshot: Arc<dyn View + Send + Sync>,
+        id: DatabaseId,
+        (before, entry): (Option<StoredDatabase>, StoredDatabase),
+        written: Written,
+    ) -> Option<Self> {
+        let is_upgraded = entry.schema_version != before.as_ref().map_or(0, |before| before.schema_version);
+        let has_changed = is_upgraded || !written.pages.is_empty() || written.page_count != entry.page_count;
+        has_changed.then_some(PendingChange { snapshot, id, before, entry, written, staged_pages: 0, staged_bytes: 0 })
+    }
+
+    /// Whether the change fits into one write set of this size. If not, the whole database must be staged.
+    pub fn fits(&self, write_set_bytes: usize) -> bool {
+        self.written.fits(&self.id, &self.entry, write_set_bytes)
+    }
+
+    /// Returns by how much the database grows if it is staged, as a quota counts it. Blocks.
+    pub fn staged_growth_bytes(&self) -> Result<i64, Failure> {
+        assert_eq!(self.staged_pages, 0, "staging takes the written pages away");
+        let prefix = page_prefix(&self.id, self.entry.page_set);
+        let key_bytes = entry_key(&self.id).len() as i64;
+
+        let mut bytes_after = 0;
+        for number in 1..=self.written.page_count {
+            let page = match self.written.pages.get(&number) {
+                Some(written) => page::encode(written),
+                None => self.stored_page(&prefix, number)?,
+            };
+            bytes_after += key_bytes + page.len() as i64;
+        }
+
+        let bytes_before =
+            self.before.as_ref().map_or(0, |entry| entry.stored_bytes as i64 + i64::from(entry.page_count) * key_bytes);
+        Ok(bytes_after - bytes_before)
+    }
+
+    fn stored_page(&self, prefix: &[u8], number: u32) -> Result<Bytes, Failure> {
+        let page = self.snapshot.get(Table::Sql, &page_key(prefix, number))?;
+        page.ok_or_else(|| Failure::internal(format!("page {number} of a database is not stored")))
+    }
+
+    /// Returns the database's next pages; `None` after the last one. Blocks.
+    pub fn next_part(&mut self, write_set_bytes: usize) -> Result<Option<StagedPages>, Failure> {
+        let (prefix, first_page) = (page_prefix(&self.id, self.entry.page_set), self.staged_pages + 1);
+        let count =
+            (PART_BYTES.min(write_set_bytes / 2) / (self.entry.page_bytes as usize + prefix.len())).max(1) as u32;
+        self.staged_pages = self.written.page_count.min(self.staged_pages + count);
+        let numbers = first_page..=self.staged_pages;
+        let stored = |number| match self.written.pages.remove(&number) {
+            Some(written) => Ok(page::encode(&written)),
+            None => self.stored_page(&prefix, number),
+        };
+        let pages: Vec<Bytes> = numbers.map(stored).collect::<Result<_, Failure>>()?;
+        self.staged_bytes += pages.iter().map(|page| page.len() as u64).sum::<u64>();
+        Ok((!pages.is_empty()).then_some(StagedPages { database: None, first_page, pages }))
+    }
+
+    /// Returns what [`Databases::commit`](crate::Databases::commit) takes. `page_set` names the staged parts, if there are any.
+    pub fn into_message(self, page_set: u64) -> SqlChange {
+        let mut after = StoredDatabase { page_count: self.written.page_count, ..self.entry };
+        if self.staged_pages > 0 {
+            (after.page_set, after.stored_bytes, after.generation) = (page_set, self.staged_bytes, new_generation());
+        }
+        let pages = self.written.pages.into_iter().map(|(number, page)| (number, page.into())).collect();
+        SqlChange { before: self.before, after: Some(after), pages }
+    }
+}

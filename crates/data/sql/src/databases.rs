@@ -1,0 +1,442 @@
+//! Executes SQL requests on a shard's databases.
+
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use cirrus_kv::{Transaction, View};
+use cirrus_proto::internal::v1::{StoredDatabase, Table};
+use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::{Failure, Reason};
+use prost::Message as _;
+
+use crate::DatabaseId;
+use crate::cache::{Open, OpenDatabases};
+use crate::execution::{Access, run_statements};
+use crate::limits::budget::{Budget, Stop};
+use crate::limits::memory::Allowance;
+use crate::limits::spent::Spent;
+use crate::prepared::{Basis, Outcome, Preparation, Prepared};
+use crate::request::{Request, Staging};
+use crate::schema::{Schema, failure};
+use crate::sqlite::authorizer::Authorizer;
+use crate::sqlite::errors;
+use crate::sqlite::file::{File, Written};
+use crate::sqlite::running::{Committed, Reads, Running, run};
+use crate::statement::{ResultSet, TakeParts};
+use crate::statistics::Statistics;
+use crate::storage::keys::{entry_key, page_prefix};
+use crate::storage::stored::{Stored, live_entry, new_entry, new_generation, not_found, size_bytes, store};
+
+/// The outcome of [`Databases::execute`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct Executed {
+    /// The results, one for each statement.
+    pub results: Vec<ResultSet>,
+    /// What the request has changed.
+    pub stored: Stored,
+    /// Whether the database was upgraded to its schema's version.
+    pub upgraded: bool,
+}
+
+/// The databases of one shard, some of which are open. Only one thread uses them at a time.
+pub struct Databases {
+    limits: SqlLimits,
+    open: OpenDatabases,
+    spent: Spent,
+    /// The statistics, except for those about open databases, which [`Databases::statistics`] adds.
+    counted: Statistics,
+    /// The elapsed time that the next requests have left, together, before they yield.
+    slice: Option<Duration>,
+    /// The same for each request that upgrades an existing database, if there is no `slice`.
+    upgrade_slice: Option<Duration>,
+    has_yielded: bool,
+    needed_staging: Staging,
+    preparation: Preparation,
+}
+
+/// Checks at compile time that the databases can move between threads, since they move together with their executor.
+const _: () = {
+    const fn can_be_sent<T: Send>() {}
+    can_be_sent::<Databases>();
+};
+
+/// The outcome of evaluating a request.
+struct Evaluated {
+    results: Vec<ResultSet>,
+    /// The database's new entry, except for the fields that [`store`] updates.
+    entry: StoredDatabase,
+    written: Written,
+    /// The connection, unless it is unfit for the next request.
+    open: Option<Open>,
+    upgraded: bool,
+    /// The database's next generation, if it is already chosen.
+    generation: Option<u64>,
+}
+
+impl Databases {
+    /// Creates the databases of a shard, none of which is open yet. Fails with `INTERNAL` if the process used SQLite before
+    /// [`crate::initialize`].
+    pub fn new(limits: SqlLimits) -> Result<Databases, Failure> {
+        crate::initialize()?;
+        if !limits.page_bytes.is_power_of_two() || !(512..=65_536).contains(&limits.page_bytes) {
+            let problem = format!("must be a power of two from 512 to 65536, not {}", limits.page_bytes);
+            return Err(Failure::invalid_field("page_bytes", problem));
+        }
+        let open = OpenDatabases::new(limits.open_databases, limits.open_bytes);
+        Ok(Databases {
+            limits,
+            open,
+            spent: Spent::default(),
+            counted: Statistics::default(),
+            slice: None,
+            upgrade_slice: None,
+            has_yielded: false,
+            needed_staging: Staging::Nothing,
+            preparation: Preparation::None,
+        })
+    }
+
+    /// Begins a command. Its requests fail once they have taken `slice` together. They use the `prepared` outcomes that still hold.
+    pub fn begin_command(&mut self, slice: Option<Duration>, prepared: Option<Prepared>) {
+        (self.slice, self.upgrade_slice, self.has_yielded) = (slice, None, false);
+        self.preparation = prepared.map_or(Preparation::None, Preparation::Replaying);
+    }
+
+    /// Like [`Databases::begin_command`], but only requests that upgrade an existing database have the slice.
+    pub fn begin_call(&mut self, upgrade_slice: Option<Duration>, prepared: Option<Prepared>) {
+        self.begin_command(None, prepared);
+        self.upgrade_slice = upgrade_slice;
+    }
+
+    /// Whether a request of the command has failed only because its slice ended.
+    pub fn has_yielded(&self) -> bool {
+        self.has_yielded
+    }
+
+    /// Returns the work that the last request has left to its caller, as [`Request::staging`] allows. If there is any, ignore its error.
+    pub fn take_needed_staging(&mut self) -> Staging {
+        std::mem::take(&mut self.needed_staging)
+    }
+
+    fn defer(&mut self, needed: Staging) -> Failure {
+        self.needed_staging = needed;
+        cirrus_kv::deferred()
+    }
+
+    /// Begins to record the outcomes of requests, until [`Databases::take_prepared`].
+    pub fn begin_preparing(&mut self) {
+        self.preparation = Preparation::Recording(Prepared::default());
+    }
+
+    /// Returns the recorded outcomes.
+    pub fn take_prepared(&mut self) -> Prepared {
+        match std::mem::take(&mut self.preparation) {
+            Preparation::Recording(prepared) => prepared,
+            Preparation::None | Preparation::Replaying(_) => Prepared::default(),
+        }
+    }
+
+    /// Returns the limits.
+    pub fn limits(&self) -> &SqlLimits {
+        &self.limits
+    }
+
+    /// Returns the resources that the last request used, even if it failed.
+    pub fn spent(&self) -> Spent {
+        self.spent
+    }
+
+    /// Returns the databases' statistics.
+    pub fn statistics(&self) -> Statistics {
+        Statistics { open: self.open.count(), open_bytes: self.open.held_bytes(), ..self.counted }
+    }
+
+    /// Closes a database whose stored pages are about to be replaced.
+    pub(crate) fn close(&mut self, id: &DatabaseId) {
+        self.open.close(id);
+    }
+
+    /// Closes all databases, to free their memory.
+    pub fn close_all(&mut self) {
+        self.open.clear();
+    }
+
+    /// Runs the statements as one transaction. Writes the changed pages and the database's entry, which records its size and versions, to
+    /// `transaction`. A database that does not exist is treated as empty. The first write creates it. If its dbname has a schema, the first
+    /// request creates it even without a write.
+    ///
+    /// If this fails, nothing is written. The reason is one of `SQL_*`, `DATABASE_*`, `INVALID_FIELD`, `WRITE_SET_TOO_LARGE` or
+    /// `SCHEMA_UPGRADE_FAILED`. After `SCHEMA_UPGRADE_FAILED`, call [`Databases::record_upgrade_failure`].
+    pub fn execute(&mut self, transaction: &mut Transaction<'_>, request: Request<'_>) -> Result<Executed, Failure> {
+        self.spent = Spent::default();
+        request.check(&self.limits)?;
+        if request.staging == Staging::Request && request.is_vacuum() {
+            return Err(self.defer(Staging::Request));
+        }
+        let before = live_entry(transaction, request.database)?;
+        self.write(transaction, before.as_ref(), request).map_err(|failure| {
+            let gets_more = before.is_some_and(|entry| self.limits.scaled_to(size_bytes(&entry)) != self.limits);
+            match failure.reason {
+                Reason::SqlTimeout | Reason::SqlMemory if gets_more && request.staging == Staging::Request => {
+                    self.defer(Staging::Request)
+                }
+                _ => failure,
+            }
+        })
+    }
+
+    fn write(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        before: Option<&StoredDatabase>,
+        request: Request<'_>,
+    ) -> Result<Executed, Failure> {
+        let id = request.database;
+        let evaluated = self.evaluate(transaction, before, request, Access::Execute, transaction.now_ms())?;
+        let large = if evaluated.upgraded { Staging::Upgrade } else { Staging::Request };
+        if large <= request.staging
+            && !evaluated.written.fits(id, &evaluated.entry, transaction.limits().write_set_bytes)
+        {
+            return Err(self.defer(large));
+        }
+        let (generation, stored) =
+            store(transaction, id, before, evaluated.entry, (&evaluated.written, evaluated.generation))?;
+        self.count(stored, evaluated.upgraded);
+        if let Some(open) = evaluated.open {
+            self.open.put(id, Open { generation, ..open });
+        }
+        Ok(Executed { results: evaluated.results, stored, upgraded: evaluated.upgraded })
+    }
+
+    /// Runs read-only statements on committed state. `now_ms` is the time that `datetime('now')` returns. If the database has an older
+    /// schema version, it is upgraded for this query only. If that fails, the query reads the old version.
+    ///
+    /// Fails like [`Databases::execute`], with `DATABASE_NOT_FOUND`, and with `SQL_READ_ONLY` if a statement writes.
+    pub fn query(&mut self, view: &dyn View, now_ms: u64, request: Request<'_>) -> Result<Vec<ResultSet>, Failure> {
+        self.query_over(&Committed(view), now_ms, request, None)
+    }
+
+    /// Like [`Databases::query`], but streams results of any size to `parts`. Time spent in `parts` is not charged to the request.
+    ///
+    /// Fails like [`Databases::query`], possibly after some parts. The size of the results is not limited.
+    pub fn stream(
+        &mut self,
+        view: &dyn View,
+        now_ms: u64,
+        request: Request<'_>,
+        parts: &mut TakeParts<'_>,
+    ) -> Result<(), Failure> {
+        self.query_over(&Committed(view), now_ms, request, Some(parts)).map(drop)
+    }
+
+    /// Like [`Databases::query`], but reads a transaction's view, including its own writes. Like [`Databases::execute`], it treats a
+    /// missing database as empty, so that a procedure's first call for a new user finds no rows instead of failing.
+    pub fn query_within(
+        &mut self,
+        transaction: &Transaction<'_>,
+        request: Request<'_>,
+    ) -> Result<Vec<ResultSet>, Failure> {
+        self.spent = Spent::default();
+        request.check(&self.limits)?;
+        let before = live_entry(transaction, request.database)?;
+        self.read(transaction, before.as_ref(), transaction.now_ms(), request, None, self.limits.cpu_ms)
+    }
+
+    fn query_over(
+        &mut self,
+        reads: &dyn Reads,
+        now_ms: u64,
+        request: Request<'_>,
+        parts: Option<&mut TakeParts<'_>>,
+    ) -> Result<Vec<ResultSet>, Failure> {
+        self.spent = Spent::default();
+        request.check(&self.limits)?;
+        let before = live_entry(reads, request.database)?;
+        if before.is_none() && request.schema.is_none() {
+            return Err(not_found(request.database));
+        }
+        let stored = request.schema.zip(before.as_ref()).filter(|_| request.staging >= Staging::Upgrade);
+        if stored.is_some_and(|(schema, entry)| schema.needs_stored_upgrade(entry, now_ms)) {
+            return Err(self.defer(Staging::Upgrade));
+        }
+        // No shard waits for a query, so it gets time by the size of its database.
+        let cpu_ms = self.limits.scaled_to(before.as_ref().map_or(0, size_bytes)).cpu_ms;
+        self.read(reads, before.as_ref(), now_ms, request, parts, cpu_ms)
+    }
+
+    fn read(
+        &mut self,
+        reads: &dyn Reads,
+        before: Option<&StoredDatabase>,
+        now_ms: u64,
+        request: Request<'_>,
+        mut parts: Option<&mut TakeParts<'_>>,
+        cpu_ms: u64,
+    ) -> Result<Vec<ResultSet>, Failure> {
+        let access = Access::Query { parts: parts.as_deref_mut(), cpu_ms };
+        let evaluated = match self.evaluate(reads, before, request, access, now_ms) {
+            Err(upgrade) if upgrade.reason == Reason::SchemaUpgradeFailed => self
+                .evaluate(reads, before, Request { schema: None, ..request }, Access::Query { parts, cpu_ms }, now_ms)
+                .map_err(|failure| failure::blame_upgrade(upgrade, failure)),
+            outcome => outcome,
+        }?;
+        if let Some(open) = evaluated.open.filter(|_| !evaluated.upgraded) {
+            self.open.put(request.database, open);
+        }
+        Ok(evaluated.results)
+    }
+
+    /// Upgrades a database to its schema's version. Returns false if it already had that version. Use this for databases that get no
+    /// requests: a request upgrades its database itself.
+    ///
+    /// Fails like [`Databases::execute`], and with `DATABASE_NOT_FOUND`.
+    pub fn upgrade(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        id: &DatabaseId,
+        schema: &Schema,
+        staging: Staging,
+    ) -> Result<bool, Failure> {
+        let Some(before) = live_entry(transaction, id)? else { return Err(not_found(id)) };
+        if before.schema_version >= schema.version() {
+            return Ok(false);
+        }
+        self.write(transaction, Some(&before), Request { schema: Some(schema), staging, ..Request::new(id, &[]) })?;
+        Ok(true)
+    }
+
+    /// Records a failed upgrade in the database's entry, so that lists of databases can show it. This is a separate step, since the failed
+    /// request itself wrote nothing. Ignores other failures, and databases that do not exist.
+    pub fn record_upgrade_failure(
+        &self,
+        transaction: &mut Transaction<'_>,
+        id: &DatabaseId,
+        failure: &Failure,
+    ) -> Result<(), Failure> {
+        if failure.reason != Reason::SchemaUpgradeFailed {
+            return Ok(());
+        }
+        let Some(mut entry) = live_entry(transaction, id)? else { return Ok(()) };
+        let record = failure::record(failure, entry.generation, transaction.now_ms());
+        if failure::recent(&entry, record.schema_version, transaction.now_ms()).is_some() {
+            return Ok(());
+        }
+        entry.schema_failure = Some(record);
+        transaction.write(Table::Sql, entry_key(id).into(), entry.encode_to_vec().into())
+    }
+
+    pub(crate) fn count(&mut self, stored: Stored, upgraded: bool) {
+        self.counted.pages_written += stored.pages as u64;
+        self.counted.upgrades += u64::from(upgraded);
+    }
+
+    fn evaluate(
+        &mut self,
+        reads: &dyn Reads,
+        before: Option<&StoredDatabase>,
+        request: Request<'_>,
+        access: Access<'_, '_>,
+        now_ms: u64,
+    ) -> Result<Evaluated, Failure> {
+        let mut entry = before.cloned().unwrap_or_else(|| new_entry(&self.limits));
+        let schema = request.schema.filter(|schema| schema.version() > entry.schema_version);
+        if let Some(schema) = schema {
+            failure::recent(&entry, schema.version(), now_ms).map_or(Ok(()), Err)?;
+            if request.staging >= Staging::Upgrade && schema.needs_large_upgrade(&entry, now_ms) {
+                return Err(self.defer(Staging::Upgrade));
+            }
+        }
+        let basis = || Basis::new(request.database, before, schema.map(Schema::version));
+        let prepared = match &mut self.preparation {
+            Preparation::Replaying(prepared) => prepared.0.pop_front().filter(|outcome| outcome.basis == basis()),
+            Preparation::None | Preparation::Recording(_) => None,
+        };
+        let (mut generation, mut open) = (None, None);
+        let result = if let Some(outcome) = prepared {
+            (self.spent, generation) = (outcome.spent, Some(outcome.generation));
+            outcome.result
+        } else {
+            self.run(reads, &entry, request, access, now_ms).map(|(results, written, kept)| {
+                open = kept;
+                (results, written)
+            })
+        };
+        if let Preparation::Recording(prepared) = &mut self.preparation {
+            let generation = *generation.insert(new_generation());
+            prepared.0.push_back(Outcome { basis: basis(), result: result.clone(), spent: self.spent, generation });
+        }
+        let (results, written) = result.inspect_err(|failure| {
+            self.counted.failed_upgrades += u64::from(failure.reason == Reason::SchemaUpgradeFailed);
+        })?;
+        if let Some(schema) = schema {
+            schema.stamp(&mut entry);
+        }
+        Ok(Evaluated { results, entry, written, open, upgraded: schema.is_some(), generation })
+    }
+
+    /// Runs a request in SQLite.
+    fn run(
+        &mut self,
+        reads: &dyn Reads,
+        entry: &StoredDatabase,
+        request: Request<'_>,
+        access: Access<'_, '_>,
+        now_ms: u64,
+    ) -> Result<(Vec<ResultSet>, Written, Option<Open>), Failure> {
+        let (id, schema) = (request.database, request.schema.filter(|schema| schema.version() > entry.schema_version));
+        let upgrades_for_query = schema.is_some() && matches!(access, Access::Query { .. });
+        let limits = if upgrades_for_query { &self.limits.scaled_to(size_bytes(entry)) } else { &self.limits };
+        let cpu_ms = if let Access::Query { cpu_ms, .. } = access { cpu_ms } else { self.limits.cpu_ms };
+        let limit = Duration::from_millis(cpu_ms).saturating_sub(request.spent.cpu);
+        let slice = self.slice.or(self.upgrade_slice.filter(|_| schema.is_some() && entry.page_count > 0));
+        let running = Running {
+            reads,
+            file: File::pages(page_prefix(id, entry.page_set), entry.page_bytes as usize, entry.page_count).into(),
+            budget: Budget::new(request.cpu.map_or(limit, |cpu| cpu.min(limit)), request.killed).with_slice(slice),
+            authorizer: Authorizer::new(),
+            now_ms,
+            spent: Cell::default(),
+        };
+        let (kept, held_before) = match self.open.take(id, entry.generation) {
+            Some(Open { connection, held_bytes, .. }) => (Some(connection), held_bytes),
+            None => (None, 0),
+        };
+        match &kept {
+            Some(_) => self.counted.found_open += 1,
+            None => self.counted.opened += 1,
+        }
+        let allowance = Allowance::begin(limits.memory_bytes);
+        // A lot of code processes input from clients and imported files, which may be hostile. A panic there must only fail the request,
+        // not stop the shard.
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            run(&running, || run_statements(kept, &running, request, access, schema, entry, limits))
+        }));
+        let (results, connection) = outcome.unwrap_or_else(|_| {
+            tracing::error!(dbname = id.dbname, "a SQL request panicked");
+            (Err(Failure::internal("the request hit a fault in the SQL runtime")), None)
+        });
+        self.spent = running.spent.get();
+        let held_bytes = held_before + allowance.held();
+        let open = connection.map(|connection| Open { connection, generation: entry.generation, held_bytes });
+        self.slice = self.slice.map(|slice| slice.saturating_sub(self.spent.cpu + self.spent.upgrade));
+        if running.budget.stopped() == Some(Stop::Yielded) {
+            self.has_yielded = true;
+            return Err(errors::yielded());
+        }
+        let results = match results {
+            Ok(results) => results,
+            // SQLite has rolled back the request in memory, so the connection has its previous state.
+            Err(failure) => {
+                if let Some(open) = open {
+                    self.open.put(id, open);
+                }
+                return Err(failure);
+            }
+        };
+        let File::Pages(pages) = running.file.into_inner() else {
+            return Err(Failure::internal("a request's file became an image"));
+        };
+        Ok((results, pages.into_written(), open))
+    }
+}

@@ -1,0 +1,85 @@
+//! SQLite databases whose pages are stored as key-value pairs. Every user can have a tiny database, which is replicated together with the
+//! user's keys.
+//!
+//! This crate owns everything about SQLite: its setup, the file system that it sees, the actions and resources that statements are allowed,
+//! the cache of open databases, and the format in which they are stored (`storage/`). It also owns the schemas for all databases
+//! of a dbname ([`Schema`]), and the part of SPHiveDB's protocol that needs no I/O ([`json_rpc`], [`SphivedbConfig`]). It accesses a shard
+//! through a [`Transaction`](cirrus_kv::Transaction) or a [`View`](cirrus_kv::View), and does not depend on Raft or gRPC.
+//!
+//! ```text
+//! Request ─► entry in TABLE_SQL ─► connection, kept or opened             databases.rs, cache.rs, sqlite/connection.rs
+//!   the request is lent to SQLite's callbacks:                            sqlite/running.rs
+//!     pages, current time │ may it go on? │ may it do this?               sqlite/vfs.rs │ limits/ │ sqlite/authorizer.rs
+//!   PRAGMA foreign_keys, schema upgrade, BEGIN, statements, COMMIT        sqlite/session.rs, schema/
+//! ─► pages that differ, and the entry ─► Transaction                      storage/stored.rs
+//! ```
+//!
+//! A transaction that spans requests, and a change that is too large for one log entry, run on a [`PrivateCopy`] instead.
+//!
+//! Invariants:
+//! - A request's statements run as one SQLite transaction. The request's effects are the pages that differ from the stored ones, and the
+//!   database's entry, which records its size and versions. A failed request writes nothing.
+//! - A connection is only used if the stored database has the same generation as the connection's pages. Every change to a page creates a
+//!   new random generation. After an abandoned transaction, a lost proposal, another leader's writes or an import, the stored database
+//!   therefore has a generation that no connection has. After a failed request, the connection is only kept if SQLite has undone everything
+//!   in memory, including a schema upgrade before the request.
+//! - SQLite sees only one file, that of the running request. Journals, sorters and temporary tables stay in memory, and no file on the
+//!   machine is opened.
+//! - Every request ends: CPU time, memory, results, values and the size of the database are limited, and another thread can end it with a
+//!   kill flag. It can be stopped at any instruction, and no function takes long (`functions/`).
+//! - SQLite runs and closes on the large stack of `cirrus-guarded-stack`, of which a request may use only a small part (`limits/depth.rs`).
+//! - A request leaves nothing on its connection for the next one: no temporary tables, foreign key setting or last row id.
+//! - No statement, file or body can make this crate panic. If the code around SQLite panicked all the same, only the request would fail,
+//!   and its connection would be closed.
+//!
+//! SQL's current time comes from the caller (`Transaction::now_ms`). `random()` is allowed, since only the leader evaluates requests.
+//!
+//! Read in this order: [`DatabaseId`], `storage/keys.rs`, [`Databases::execute`], `sqlite/session.rs`, [`Schema`]. For users: docs/sql.md.
+//!
+//! Next stop on a request's path: the executor proposes the transaction's effects to Raft (`cirrus-replication`).
+
+mod cache;
+mod comparison;
+mod copy;
+mod databases;
+mod execution;
+mod functions;
+pub mod json_rpc;
+mod limits;
+mod listing;
+mod prepared;
+mod removal;
+mod request;
+mod schema;
+mod sphivedb_config;
+mod sqlite;
+mod statement;
+mod statistics;
+mod storage;
+mod summary;
+pub mod text;
+mod transfer;
+
+pub use cirrus_kv::tables::DatabaseId;
+pub use cirrus_kv::tables::database_keys::{
+    database_of_entry, database_of_page, entry_key, page_key, page_prefix, prefixes_of, slot_of_key,
+};
+pub use copy::{Described, PendingChange, PrivateCopy, TemporaryTables};
+pub use databases::{Databases, Executed};
+pub use limits::spent::Spent;
+pub use listing::{DatabaseInfo, Description, ListFilter, ListPage, SchemaObject, UpgradeFailure, list};
+pub use prepared::Prepared;
+pub use removal::Removal;
+pub use request::{Request, Staging};
+pub use schema::failure::blame_upgrade;
+pub use schema::{LARGE_FROM_BYTES, Schema, in_stored_order, next_version};
+pub use sphivedb_config::SphivedbConfig;
+pub use sqlite::setup::initialize;
+pub use statement::{Cell, Column, Parameters, Part, ResultSet, Statement, TakeParts};
+pub use statistics::Statistics;
+pub use storage::changes::{Change, changed_databases};
+pub use storage::page::fuzz_page;
+pub use storage::page_sets::{discard_page_set, has_contents_of, is_live, sweep_page_sets};
+pub use storage::stored::{Stored, decode_entry};
+pub use summary::Summary;
+pub use transfer::{GENERATION, IDLE_MS, Import, ImportPart, export, page_bytes};

@@ -1,0 +1,149 @@
+//! Opens a database in SQLite.
+
+use std::ffi::c_int;
+use std::ops::{Deref, DerefMut};
+
+use cirrus_proto::limits::SqlLimits;
+use rusqlite::config::DbConfig;
+use rusqlite::hooks::{AuthContext, Authorization};
+use rusqlite::limits::Limit;
+use rusqlite::{Connection, OpenFlags, Result, ffi};
+
+use crate::functions;
+use crate::limits::budget::OPERATIONS_BETWEEN_CHECKS;
+use crate::sqlite::running::{ask, must_stop};
+use crate::sqlite::vfs;
+
+/// Size of a connection's page cache, in KiB. Pages that do not fit are read from the shard's state again.
+const CACHE_KIB: usize = 512;
+
+/// Maximum number of compiled statements that a connection keeps.
+const STATEMENTS_KEPT: usize = 16;
+
+/// The SQLite limits that operators cannot configure. Each limits time or memory that SQLite uses without calling back to ask whether to
+/// continue, for example the stack for a nested expression, or the time to compare a pattern with each position in a string.
+const LIMITS: &[(Limit, i32)] = &[
+    (Limit::SQLITE_LIMIT_COLUMN, 1000),
+    (Limit::SQLITE_LIMIT_EXPR_DEPTH, 1000),
+    (Limit::SQLITE_LIMIT_COMPOUND_SELECT, 500),
+    (Limit::SQLITE_LIMIT_VDBE_OP, 1_000_000),
+    (Limit::SQLITE_LIMIT_FUNCTION_ARG, 127),
+    (Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, functions::PATTERN_BYTES_MAX as i32),
+    (Limit::SQLITE_LIMIT_VARIABLE_NUMBER, 32_766),
+    (Limit::SQLITE_LIMIT_TRIGGER_DEPTH, 100),
+    (Limit::SQLITE_LIMIT_WORKER_THREADS, 0),
+    (Limit::SQLITE_LIMIT_SCHEMA, 10_000),
+];
+
+/// The purpose for which a file is opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// Requests to a database.
+    Requests,
+    /// Checking and converting a file. VACUUM INTO, which converts the file, attaches a second database.
+    Import,
+}
+
+/// A connection that may outlive its request. Wherever it is dropped, it is closed on the large stack, since SQLite frees its schema and
+/// its statements recursively.
+pub(crate) struct OwnedConnection(Option<Connection>);
+
+impl From<Connection> for OwnedConnection {
+    fn from(connection: Connection) -> Self {
+        OwnedConnection(Some(connection))
+    }
+}
+
+impl Deref for OwnedConnection {
+    type Target = Connection;
+
+    fn deref(&self) -> &Connection {
+        self.0.as_ref().expect("it is open until it is dropped")
+    }
+}
+
+impl DerefMut for OwnedConnection {
+    fn deref_mut(&mut self) -> &mut Connection {
+        self.0.as_mut().expect("it is open until it is dropped")
+    }
+}
+
+impl Drop for OwnedConnection {
+    fn drop(&mut self) {
+        cirrus_guarded_stack::run(|| self.0 = None);
+    }
+}
+
+/// Opens the running request's file. `page_bytes` is the size of its pages if it is new.
+pub(crate) fn open(page_bytes: usize, purpose: Purpose, limits: &SqlLimits) -> Result<OwnedConnection> {
+    // Only one thread at a time uses a connection, so SQLite need not lock it.
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let connection = Connection::open_with_flags_and_vfs("database", flags, vfs::NAME)?;
+    configure(connection, page_bytes, purpose, limits).map(OwnedConnection::from)
+}
+
+/// Opens an empty database in memory, with the same limits.
+pub(crate) fn open_empty(limits: &SqlLimits) -> Result<Connection> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    configure(Connection::open_in_memory_with_flags(flags)?, limits.page_bytes, Purpose::Requests, limits)
+}
+
+fn configure(
+    mut connection: Connection,
+    page_bytes: usize,
+    purpose: Purpose,
+    limits: &SqlLimits,
+) -> Result<Connection> {
+    let pages_max = (limits.database_bytes / page_bytes).max(1);
+    // With its journal in memory, SQLite can undo a single statement. A whole request is undone by dropping its pages. Only one connection
+    // uses the file at a time, so SQLite need not check whether another one has changed it, nor count changes in its first page. Foreign
+    // keys are off, as in most builds of SQLite. In this build, they would be on by default. A freed page is filled with
+    // zeros, which take no space.
+    connection.execute_batch(&format!(
+        "PRAGMA page_size = {page_bytes};
+         PRAGMA locking_mode = EXCLUSIVE;
+         PRAGMA journal_mode = MEMORY;
+         PRAGMA synchronous = OFF;
+         PRAGMA temp_store = MEMORY;
+         PRAGMA cache_size = -{CACHE_KIB};
+         PRAGMA secure_delete = ON;
+         PRAGMA cell_size_check = ON;
+         PRAGMA max_page_count = {pages_max};"
+    ))?;
+    for (setting, value) in [
+        (DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false),
+        (DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false),
+        (DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true),
+    ] {
+        connection.set_db_config(setting, value)?;
+    }
+    for (limit, value) in LIMITS {
+        connection.set_limit(*limit, *value)?;
+    }
+    let attached = i32::from(purpose == Purpose::Import);
+    connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, attached)?;
+    connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, as_limit(limits.value_bytes))?;
+    connection.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, as_limit(limits.sql_bytes))?;
+    functions::define(&connection, limits.value_bytes)?;
+    connection.set_prepared_statement_cache_capacity(STATEMENTS_KEPT);
+    connection.progress_handler(OPERATIONS_BETWEEN_CHECKS, Some(must_stop))?;
+    connection.authorizer(Some(decide))?;
+    Ok(connection)
+}
+
+fn as_limit(bytes: usize) -> i32 {
+    i32::try_from(bytes).unwrap_or(i32::MAX)
+}
+
+fn decide(context: AuthContext<'_>) -> Authorization {
+    ask(|running| running.authorizer.decide(&context)).unwrap_or(Authorization::Deny)
+}
+
+/// Sets what `last_insert_rowid()` returns.
+#[allow(unsafe_code)]
+pub(crate) fn set_last_insert_rowid(connection: &Connection, rowid: i64) {
+    // SAFETY: the handle belongs to an open connection, which nobody else uses.
+    unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), rowid) };
+}
+
+const _: () = assert!(size_of::<c_int>() == size_of::<i32>(), "limits are C's integers");

@@ -1,0 +1,127 @@
+//! Gives SQLite's callbacks access to the request that is running on this thread.
+//!
+//! SQLite calls back to read pages, to ask whether to continue and whether an action is allowed, and to get the current time. The answers
+//! depend on the request, but a connection is used for many requests. The callbacks therefore have no state: they find the request here,
+//! for exactly as long as it runs.
+
+use std::cell::{Cell, RefCell};
+use std::ptr;
+
+use bytes::Bytes;
+use cirrus_kv::{Transaction, View, Visit};
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::Table;
+
+use crate::limits::budget::Budget;
+use crate::limits::spent::Spent;
+use crate::sqlite::authorizer::Authorizer;
+use crate::sqlite::file::File;
+
+/// A source of stored databases.
+pub(crate) trait Reads {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure>;
+
+    /// Visits pairs with `start <= key < end` in byte order, until `visit` returns `Break`.
+    fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure>;
+}
+
+impl Reads for Transaction<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure> {
+        self.read(Table::Sql, key)
+    }
+
+    fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure> {
+        self.scan_table(Table::Sql, start, Some(end), visit)
+    }
+}
+
+/// A shard's committed data, without a transaction.
+pub(crate) struct Committed<'a>(pub(crate) &'a dyn View);
+
+impl Reads for Committed<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure> {
+        Ok(self.0.get(Table::Sql, key)?)
+    }
+
+    fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure> {
+        Ok(self.0.scan(Table::Sql, start, Some(end), visit)?)
+    }
+}
+
+/// What SQLite's callbacks need to know about the running request.
+pub(crate) struct Running<'a> {
+    pub(crate) reads: &'a dyn Reads,
+    pub(crate) file: RefCell<File>,
+    pub(crate) budget: Budget<'a>,
+    pub(crate) authorizer: Authorizer,
+    /// The time that `datetime('now')` returns, in Unix milliseconds.
+    pub(crate) now_ms: u64,
+    /// Resources used so far. They count even if the request fails.
+    pub(crate) spent: Cell<Spent>,
+}
+
+impl<'a> Running<'a> {
+    /// Describes a request for a file that belongs to no shard, such as an import.
+    pub(crate) fn without_shard(image: Vec<u8>, budget: Budget<'a>) -> Running<'a> {
+        Running {
+            reads: &Nothing,
+            file: File::Image(image).into(),
+            budget,
+            authorizer: Authorizer::new(),
+            now_ms: 0,
+            spent: Cell::default(),
+        }
+    }
+}
+
+/// A source without databases.
+struct Nothing;
+
+impl Reads for Nothing {
+    fn get(&self, _: &[u8]) -> Result<Option<Bytes>, Failure> {
+        Ok(None)
+    }
+
+    fn scan(&self, _: &[u8], _: &[u8], _: Visit<'_>) -> Result<(), Failure> {
+        Ok(())
+    }
+}
+
+thread_local! {
+    /// Points to the [`Running`] of the innermost [`run`].
+    static RUNNING: Cell<*const ()> = const { Cell::new(ptr::null()) };
+}
+
+/// Restores the pointer when a run ends, also by a panic.
+struct Outer(*const ());
+
+impl Drop for Outer {
+    fn drop(&mut self) {
+        RUNNING.set(self.0);
+    }
+}
+
+/// Runs `work` on the large stack. Until it returns, SQLite's callbacks have access to the request.
+pub(crate) fn run<R>(running: &Running<'_>, work: impl FnOnce() -> R) -> R {
+    let _outer = Outer(RUNNING.replace(ptr::from_ref(running).cast()));
+    cirrus_guarded_stack::run(work)
+}
+
+/// Ends the runs of a thread whose work was aborted.
+pub(crate) fn reset_after_abort() {
+    RUNNING.set(ptr::null());
+}
+
+/// Calls `question` with the request that is running on this thread. Returns `None` if there is none, for example while a connection is
+/// being closed.
+#[allow(unsafe_code)]
+pub(crate) fn ask<R>(question: impl FnOnce(&Running<'_>) -> R) -> Option<R> {
+    // SAFETY: the pointer is only set while `run` borrows the request, and the type of `question` lets no reference escape.
+    let running = unsafe { RUNNING.get().cast::<Running<'_>>().as_ref() };
+    running.map(question)
+}
+
+/// Whether the request that is running on this thread must end.
+pub(crate) fn must_stop() -> bool {
+    ask(|running| running.budget.is_exhausted()).unwrap_or(false)
+}

@@ -1,0 +1,286 @@
+//! Exports databases as files for SQLite's own tools, and imports such files.
+
+mod conversion;
+
+use std::fmt;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use cirrus_kv::{Transaction, View};
+use cirrus_proto::internal::v1::{DatabaseStage, StoredDatabase};
+use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::{Failure, Reason};
+use prost::Message;
+
+use self::conversion::convert;
+use crate::sqlite::running::{Committed, Reads};
+use crate::storage::keys::{entry_key, page_key, page_prefix};
+use crate::storage::page;
+use crate::storage::stored::{Changes, entry, live_entry, new_generation, not_found};
+use crate::{DatabaseId, Databases};
+
+/// The first bytes of a SQLite file.
+const MAGIC: &[u8; 16] = b"SQLite format 3\0";
+
+/// The size of the file's header, which is in the first page, and the offsets of its fields. See <https://www.sqlite.org/fileformat.html>.
+const HEADER_BYTES: usize = 100;
+const PAGE_BYTES_AT: usize = 16;
+const WRITE_VERSION_AT: usize = 18;
+const READ_VERSION_AT: usize = 19;
+const CHANGE_COUNTER_AT: usize = 24;
+const PAGE_COUNT_AT: usize = 28;
+const VERSION_VALID_FOR_AT: usize = 92;
+
+/// The read and write version in the header of a file with a rollback journal.
+const ROLLBACK_JOURNAL: u8 = 1;
+
+/// Name of the metadata field of `DATABASE_BUSY` that contains the time since the unfinished database last changed, in milliseconds.
+pub const IDLE_MS: &str = "idle_ms";
+/// Name of the metadata field of `DATABASE_BUSY` that contains the unfinished database's generation.
+pub const GENERATION: &str = "generation";
+
+/// Visits the pages of a database in order, until `visit` returns `Break`. Written one after another, they form a file that SQLite's own
+/// tools can open.
+///
+/// # Errors
+/// `DATABASE_NOT_FOUND` if the database does not exist.
+pub fn export(
+    view: &dyn View,
+    id: &DatabaseId,
+    limits: &SqlLimits,
+    visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>,
+) -> Result<(), Failure> {
+    id.check(limits)?;
+    let reads = Committed(view);
+    let entry = live_entry(&reads, id)?.ok_or_else(|| not_found(id))?;
+    let prefix = page_prefix(id, entry.page_set);
+    let mut page = vec![0; entry.page_bytes as usize];
+    for number in 1..=entry.page_count {
+        let stored = reads.get(&page_key(&prefix, number))?;
+        if !stored.is_some_and(|stored| page::decode(&stored, &mut page)) {
+            return Err(Failure::internal(format!("page {number} of a database is not stored as a page")));
+        }
+        if number == 1 {
+            // Other programs only trust the header's page count if these two counters are equal.
+            page.copy_within(CHANGE_COUNTER_AT..CHANGE_COUNTER_AT + 4, VERSION_VALID_FOR_AT);
+            page[PAGE_COUNT_AT..PAGE_COUNT_AT + 4].copy_from_slice(&entry.page_count.to_be_bytes());
+        }
+        if visit(&page).is_break() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// A file that has been checked, and converted.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Import {
+    image: Bytes,
+    page_bytes: usize,
+    token: u64,
+}
+
+/// Consecutive pages of an import. The parts must be stored in order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImportPart {
+    /// Distinguishes this import from others for the same database.
+    pub token: u64,
+    /// Page size, in bytes.
+    pub page_bytes: u32,
+    /// The number of pages in the whole database.
+    pub page_count: u32,
+    /// The number of the first page in `pages`, counted from 1.
+    pub first_page: u32,
+    /// The contents of the pages.
+    pub pages: Bytes,
+    /// The database's schema version. 0 means that it has none, so the next request upgrades it.
+    pub schema_version: u64,
+    /// The number of the database's last migration. An upgrade runs only migrations with higher numbers.
+    pub migration: u64,
+}
+
+impl fmt::Debug for Import {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Import { image, page_bytes, token } = self;
+        f.debug_struct("Import")
+            .field("bytes", &image.len())
+            .field("page_bytes", page_bytes)
+            .field("token", token)
+            .finish()
+    }
+}
+
+impl Import {
+    /// Checks a file with SQLite's integrity check, and rewrites it without deleted data, in pages of `limits.page_bytes`. Takes up to
+    /// `limits.import_cpu_ms`, so do not call it on an executor's thread.
+    ///
+    /// Accepts a file in WAL mode. The caller must have merged the separate WAL file into it.
+    ///
+    /// Fails with `DATABASE_INVALID`, with `DATABASE_TOO_LARGE`, and with reasons `SQL_*` if a limit is exceeded.
+    pub fn prepare(file: &[u8], limits: &SqlLimits) -> Result<Import, Failure> {
+        crate::initialize()?;
+        let (actual, limit) = (file.len(), limits.database_bytes);
+        if actual > limit {
+            return Err(Failure::too_large(Reason::DatabaseTooLarge, "file", actual, limit));
+        }
+        let file = without_excess(file);
+        let page_bytes = check_header(file)?;
+        let mut image = file.to_vec();
+        image[WRITE_VERSION_AT] = ROLLBACK_JOURNAL;
+        image[READ_VERSION_AT] = ROLLBACK_JOURNAL;
+        let image = convert(image, page_bytes, limits).map_err(as_invalid)?;
+        let page_bytes = check_header(&image).map_err(Failure::internal)?;
+        Ok(Import { image: image.into(), page_bytes, token: new_generation() })
+    }
+
+    /// Returns the database's size, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.image.len()
+    }
+
+    /// Splits the import into parts of at most `part_bytes`. If a single page is larger, each part contains one page.
+    pub fn parts(&self, part_bytes: usize) -> impl Iterator<Item = ImportPart> {
+        let pages = (part_bytes / self.page_bytes).max(1);
+        let page_count = self.image.len() / self.page_bytes;
+        (0..page_count).step_by(pages).map(move |first| {
+            let end = (first + pages).min(page_count);
+            ImportPart {
+                token: self.token,
+                page_bytes: self.page_bytes as u32,
+                page_count: page_count as u32,
+                first_page: first as u32 + 1,
+                pages: self.image.slice(first * self.page_bytes..end * self.page_bytes),
+                schema_version: 0,
+                migration: 0,
+            }
+        })
+    }
+}
+
+impl Databases {
+    /// Stores a part of an import, in the order of [`Import::parts`]. Until the last part is stored, requests to the database fail with
+    /// `DATABASE_BUSY`. To undo an abandoned import, call [`Databases::remove`].
+    ///
+    /// Fails with `DATABASE_EXISTS`, with `DATABASE_BUSY` if another import is running, with `INVALID_FIELD` if a part is out of order, and
+    /// with `WRITE_SET_TOO_LARGE`.
+    pub fn import(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        id: &DatabaseId,
+        part: &ImportPart,
+    ) -> Result<(), Failure> {
+        id.check(self.limits())?;
+        check_part(part, self.limits())?;
+        let mut entry = match entry(transaction, id)? {
+            None => StoredDatabase {
+                generation: part.token,
+                page_bytes: part.page_bytes,
+                created_at_ms: transaction.now_ms(),
+                ..StoredDatabase::default()
+            },
+            Some(entry) if entry.stage() == DatabaseStage::Importing && entry.generation == part.token => entry,
+            Some(entry) if matches!(entry.stage(), DatabaseStage::Importing | DatabaseStage::Removing) => {
+                let idle_ms = transaction.now_ms().saturating_sub(entry.changed_at_ms);
+                let problem = "the database is being imported or removed already";
+                return Err(Failure::new(Reason::DatabaseBusy, problem)
+                    .with(IDLE_MS, idle_ms)
+                    .with(GENERATION, entry.generation));
+            }
+            Some(_) => return Err(Failure::new(Reason::DatabaseExists, "the database is there; remove it first")),
+        };
+        if part.first_page != entry.page_count + 1 {
+            let problem = format!(
+                "must be {}, the page after those that are stored, not {}",
+                entry.page_count + 1,
+                part.first_page
+            );
+            return Err(Failure::invalid_field("first_page", problem));
+        }
+        transaction.note_new_database(id.slot());
+        let prefix = page_prefix(id, entry.page_set);
+        let mut changes = Changes::default();
+        for (number, page) in (part.first_page..).zip(part.pages.chunks_exact(part.page_bytes as usize)) {
+            changes.add(page_key(&prefix, number), None, Some(page::encode(page)));
+            entry.page_count = number;
+        }
+        entry.stored_bytes = entry.stored_bytes.saturating_add_signed(changes.stored_bytes());
+        entry.changed_at_ms = transaction.now_ms();
+        if entry.page_count == part.page_count {
+            entry.set_stage(DatabaseStage::Live);
+            entry.generation = new_generation();
+            (entry.schema_version, entry.migration) = (part.schema_version, part.migration);
+        } else {
+            entry.set_stage(DatabaseStage::Importing);
+        }
+        changes.add(entry_key(id).into(), None, Some(entry.encode_to_vec().into()));
+        changes.write(transaction)
+    }
+}
+
+fn check_part(part: &ImportPart, limits: &SqlLimits) -> Result<(), Failure> {
+    let page_bytes = part.page_bytes as usize;
+    if !page_bytes.is_power_of_two() || !(512..=65_536).contains(&page_bytes) {
+        return Err(Failure::invalid_field("page_bytes", format!("{page_bytes} is no size of a page")));
+    }
+    let bytes = page_bytes * part.page_count as usize;
+    if bytes > limits.database_bytes {
+        return Err(Failure::too_large(Reason::DatabaseTooLarge, "database", bytes, limits.database_bytes));
+    }
+    if part.pages.is_empty() || !part.pages.len().is_multiple_of(page_bytes) {
+        return Err(Failure::invalid_field("pages", "must be one or more whole pages"));
+    }
+    let after = part.first_page as usize + part.pages.len() / page_bytes;
+    if after > part.page_count as usize + 1 {
+        return Err(Failure::invalid_field(
+            "pages",
+            format!("there are more than the {} of the database", part.page_count),
+        ));
+    }
+    Ok(())
+}
+
+/// Leaves out what follows the pages that the header counts. SQLite ignores it, too.
+fn without_excess(file: &[u8]) -> &[u8] {
+    let field = |at: usize| Some(u32::from_be_bytes(*file.get(at..)?.first_chunk()?));
+    let is_counted = field(CHANGE_COUNTER_AT) == field(VERSION_VALID_FOR_AT);
+    let page_count = field(PAGE_COUNT_AT).filter(|count| is_counted && *count > 0);
+    let counted = page_count.zip(page_bytes(file)).and_then(|(count, bytes)| file.get(..count as usize * bytes));
+    counted.unwrap_or(file)
+}
+
+/// Returns the size of a file's pages. Refuses a file that SQLite would treat as empty or truncated.
+fn check_header(file: &[u8]) -> Result<usize, Failure> {
+    let invalid = |problem: String| Failure::new(Reason::DatabaseInvalid, problem);
+    if file.len() < HEADER_BYTES || !file.starts_with(MAGIC) {
+        return Err(invalid("the file does not begin as a SQLite database does".to_owned()));
+    }
+    let Some(page_bytes) = page_bytes(file) else {
+        return Err(invalid("the file's header gives an impossible size of pages".to_owned()));
+    };
+    if !file.len().is_multiple_of(page_bytes) {
+        return Err(invalid(format!("the file has {} bytes, which are not whole pages of {page_bytes}", file.len())));
+    }
+    Ok(page_bytes)
+}
+
+/// Returns the size of a page, from the first bytes of a database file. `None` if they state no valid size.
+pub fn page_bytes(file: &[u8]) -> Option<usize> {
+    let stored = u16::from_be_bytes([*file.get(PAGE_BYTES_AT)?, *file.get(PAGE_BYTES_AT + 1)?]);
+    match stored {
+        1 => Some(65_536),
+        512.. if stored.is_power_of_two() => Some(usize::from(stored)),
+        _ => None,
+    }
+}
+
+/// Converts errors that a damaged file can cause, so that they blame the file, not the node.
+fn as_invalid(failure: Failure) -> Failure {
+    match failure.reason {
+        Reason::SqlTimeout | Reason::SqlMemory | Reason::SqlTooLarge | Reason::DatabaseTooLarge => failure,
+        // An import's statements are allowed everything, unless SQLite's question cannot be read.
+        Reason::SqlNotAllowed => {
+            Failure::new(Reason::DatabaseInvalid, "the name of a table, column, index or view is not UTF-8")
+        }
+        _ => Failure { reason: Reason::DatabaseInvalid, ..failure },
+    }
+}

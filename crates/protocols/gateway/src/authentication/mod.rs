@@ -1,0 +1,283 @@
+//! Finds out who sends a request.
+//!
+//! A token or a password counts before a certificate, so that a service can act for its users over its own connections. A node without
+//! `--insecure` that has a certificate trusts nothing else. Any other node believes whoever says that it is a node: there, roles prevent
+//! mistakes, but not attacks.
+
+mod passwords;
+mod provider;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_auth::jwt::Provider;
+use cirrus_auth::{sha256, token, unauthenticated};
+use cirrus_control_plane::{ClusterView, LocalStatus};
+use cirrus_evaluator::{Evaluators, Rights};
+use cirrus_limiter::Tenant;
+use cirrus_proto::internal::v1::{Caller, CallerKind};
+use cirrus_proto::{Failure, Reason, TOKEN_PREFIX};
+use cirrus_security_admin::{Records, Security, SecurityConfig};
+use cirrus_tls::{Certificate, Holder};
+use hashbrown::HashMap;
+use parking_lot::RwLock;
+
+use self::passwords::Passwords;
+use self::provider::IdentityProvider;
+
+/// Maximum number of tokens and passwords that need not be verified again.
+const VERIFIED_MAX: usize = 10_000;
+
+/// What the sender of a request has shown. Each method is called only if its answer matters.
+pub trait Credentials: Sync {
+    /// Whether the connection uses TLS.
+    fn is_encrypted(&self) -> bool;
+    /// Returns the certificate that TLS has verified.
+    fn certificate(&self) -> Option<&Certificate>;
+    /// Returns a token as `Bearer TOKEN`, or a password as `Basic` and `ACCOUNT:PASSWORD` in Base64.
+    fn authorization(&self) -> Option<&[u8]>;
+    /// Returns the id, in digits, of the node that the sender claims to be.
+    fn stated_node_id(&self) -> Option<&[u8]>;
+    /// Returns the caller for whom a node forwards the request.
+    ///
+    /// # Errors
+    /// INVALID_FIELD if it is unreadable.
+    fn forwarded_caller(&self) -> Result<Option<Caller>, Failure>;
+}
+
+/// A client whose credentials were verified. Only the frontend makes one. Each operation checks again that they still count.
+#[derive(Clone)]
+pub struct Authenticated {
+    pub(crate) caller: Caller,
+    pub(crate) tenant: Tenant,
+}
+
+impl Authenticated {
+    /// Returns those for whom the client's requests count.
+    #[inline]
+    pub fn tenant(&self) -> Tenant {
+        self.tenant
+    }
+
+    /// Returns the user to whom the client's token is restricted; empty if it is not.
+    pub fn only_user(&self) -> &[u8] {
+        &self.caller.only_user
+    }
+
+    /// Returns who the client is, and with which rights.
+    pub fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// Whether the client is a node that acts for itself.
+    #[inline]
+    pub fn is_node(&self) -> bool {
+        self.caller.kind() == CallerKind::Node
+    }
+}
+
+/// Which nodes may send a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Peer {
+    /// Any node with a certificate, which need not have joined yet.
+    Candidate,
+    /// A member of the cluster.
+    Member,
+    /// A member, or a removed node, so that it can be told why it is refused.
+    MemberOrRemoved,
+}
+
+/// Verifies credentials.
+pub(crate) struct Authenticator {
+    cluster: Arc<ClusterView>,
+    status: Arc<LocalStatus>,
+    evaluators: Arc<Evaluators>,
+    config: Arc<SecurityConfig>,
+    records: Arc<Records>,
+    /// By the hash of the header. Each decision still checks whether they have expired or were revoked.
+    verified: RwLock<HashMap<[u8; 32], Caller>>,
+    passwords: Passwords,
+    provider: Option<IdentityProvider>,
+}
+
+fn node_id_in(digits: &[u8]) -> Option<u64> {
+    str::from_utf8(digits).ok()?.parse().ok()
+}
+
+impl Authenticator {
+    pub(crate) fn new(
+        cluster: &Arc<ClusterView>,
+        status: &Arc<LocalStatus>,
+        evaluators: &Arc<Evaluators>,
+        security: &Security,
+        provider: Option<(Provider, String)>,
+    ) -> Authenticator {
+        Authenticator {
+            cluster: cluster.clone(),
+            status: status.clone(),
+            evaluators: evaluators.clone(),
+            config: security.config().clone(),
+            records: security.records().clone(),
+            verified: RwLock::default(),
+            passwords: Passwords::new(),
+            provider: provider.map(|(provider, source)| IdentityProvider::new(provider, source)),
+        }
+    }
+
+    fn rights(&self) -> &Rights {
+        self.evaluators.rights()
+    }
+
+    /// Keeps the identity provider's keys current, until the node stops.
+    pub(crate) async fn follow_provider(&self) {
+        if let Some(provider) = &self.provider {
+            provider.follow(|| self.verified.write().retain(|_, caller| caller.kind() != CallerKind::Jwt)).await;
+        }
+    }
+
+    /// Returns `None` if a password must be verified.
+    pub(crate) fn try_client(&self, shown: &impl Credentials, request: &str) -> Result<Option<Authenticated>, Failure> {
+        self.noted(request, self.identify(shown))?.map(|caller| self.accept(caller, request)).transpose()
+    }
+
+    pub(crate) async fn client(&self, shown: &impl Credentials, request: &str) -> Result<Authenticated, Failure> {
+        if let Some(client) = self.try_client(shown, request)? {
+            return Ok(client);
+        }
+        let header = shown.authorization().unwrap_or_default();
+        let caller = self.noted(request, self.passwords.verify(header, &self.rights().policy()).await)?;
+        self.accept(self.remember(header, caller), request)
+    }
+
+    pub(crate) fn stranger(&self, shown: Option<&impl Credentials>, request: &str) -> Result<Authenticated, Failure> {
+        self.noted(request, shown.map_or(Ok(()), |shown| self.check_transport(shown)))?;
+        Ok(Authenticated { caller: Caller::default(), tenant: Tenant::UNAUTHENTICATED })
+    }
+
+    pub(crate) fn peer(&self, shown: &impl Credentials, peer: Peer, request: &str) -> Result<(), Failure> {
+        self.noted(request, self.check_node(shown, peer))
+    }
+
+    fn accept(&self, caller: Caller, request: &str) -> Result<Authenticated, Failure> {
+        match self.rights().check_caller(&self.rights().policy(), &caller, request) {
+            // The operation decides: two of them work before the node has the cluster's roles.
+            Err(failure) if failure.reason == Reason::NotReady && !caller.is_anonymous() => {}
+            checked => checked?,
+        }
+        Ok(Authenticated { tenant: Tenant::of_caller(&caller), caller })
+    }
+
+    fn noted<T>(&self, request: &str, outcome: Result<T, Failure>) -> Result<T, Failure> {
+        outcome.inspect_err(|failure| self.rights().note_refused(&Caller::default(), request, failure))
+    }
+
+    fn check_transport(&self, shown: &impl Credentials) -> Result<(), Failure> {
+        if self.config.needs_tls && !shown.is_encrypted() {
+            return Err(unauthenticated(
+                "this node needs TLS. For `cirrus`, set CIRRUS_CREDENTIALS to a directory with the cluster's ca.crt",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the holder of the connection's certificate, if it belongs to this cluster.
+    fn holder<'c>(&self, shown: &'c impl Credentials) -> Result<Option<&'c Holder>, Failure> {
+        let Some((cluster_id, holder)) = shown.certificate().and_then(|own| own.names.as_ref()) else {
+            return Ok(None);
+        };
+        if Some(cluster_id) != self.config.cluster_id.as_ref() {
+            return Err(unauthenticated(format!("the certificate is for cluster {cluster_id}")));
+        }
+        Ok(Some(holder))
+    }
+
+    /// Checks that the sender is a node, and the one that it claims to be.
+    fn check_node(&self, shown: &impl Credentials, peer: Peer) -> Result<(), Failure> {
+        self.check_transport(shown)?;
+        let node_id = match self.holder(shown)? {
+            Some(Holder::Node(node_id)) => *node_id,
+            _ if !self.config.needs_tls => return Ok(()),
+            _ => return Err(Failure::new(Reason::PermissionDenied, "this method is only for the cluster's nodes")),
+        };
+        if shown.stated_node_id().is_some_and(|stated| node_id_in(stated) != Some(node_id)) {
+            return Err(Failure::new(
+                Reason::PermissionDenied,
+                format!("the certificate is that of node {node_id}, not of the sender"),
+            ));
+        }
+        let passes = match peer {
+            Peer::Candidate => true,
+            Peer::Member => self.cluster.is_member(node_id),
+            Peer::MemberOrRemoved => self.cluster.was_removed(node_id) || self.cluster.is_member(node_id),
+        };
+        if !passes {
+            return Err(Failure::new(Reason::WrongCluster, format!("node {node_id} is no member of this cluster")));
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if a password must be verified.
+    fn identify(&self, shown: &impl Credentials) -> Result<Option<Caller>, Failure> {
+        self.check_transport(shown)?;
+        // Without a token, libSQL's driver for Python still sends the header.
+        if let Some(header) = shown.authorization().filter(|header| header.trim_ascii() != b"Bearer") {
+            return self.identify_by_header(header);
+        }
+        let node_id = match self.holder(shown)? {
+            Some(Holder::Account { name, epoch }) => {
+                let expires_at_ms = shown.certificate().map_or(0, |own| own.expires_at_ms);
+                return Ok(Some(Caller { epoch: *epoch, expires_at_ms, ..Caller::account(name) }));
+            }
+            Some(Holder::Node(node_id)) => self.check_node(shown, Peer::Member).map(|()| Some(*node_id))?,
+            _ if self.config.needs_tls => None,
+            _ => shown.stated_node_id().and_then(node_id_in),
+        };
+        let Some(node_id) = node_id else { return Ok(Some(Caller::default())) };
+        Ok(Some(shown.forwarded_caller()?.unwrap_or_else(|| Caller::node(node_id))))
+    }
+
+    fn identify_by_header(&self, header: &[u8]) -> Result<Option<Caller>, Failure> {
+        let after = |scheme: &[u8]| {
+            header.split_at_checked(scheme.len()).filter(|(start, _)| start.eq_ignore_ascii_case(scheme))
+        };
+        let known = self.verified.read().get(&sha256(header)).cloned();
+        if after(b"basic ").is_some() {
+            // The account may have been given the same password again.
+            return Ok(known.filter(|caller| self.rights().policy().check_caller(caller, || 0).is_ok()));
+        }
+        let (_, token) = after(b"bearer ")
+            .ok_or_else(|| unauthenticated("the header authorization must begin with Bearer or Basic"))?;
+        known
+            .map_or_else(|| Ok(self.remember(header, self.verify_token(String::from_utf8_lossy(token).trim())?)), Ok)
+            .map(Some)
+    }
+
+    /// Returns the caller of one of the cluster's tokens, or of a JWT.
+    pub(crate) fn verify_token(&self, text: &str) -> Result<Caller, Failure> {
+        match &self.provider {
+            Some(provider) if !text.starts_with(TOKEN_PREFIX) => provider.verify(text, self.cluster.now_ms()),
+            _ => {
+                let secrets = self.records.secrets()?;
+                // After a crash, the node's catalog may be empty until it has a leader. A client would not retry a refusal.
+                if secrets.token_key.is_empty() && self.status.not_ready().is_some() {
+                    let failure = Failure::new(Reason::NotReady, "this node does not have the key for tokens yet");
+                    return Err(failure.retry_after(Duration::from_millis(100)));
+                }
+                token::verify(&secrets, text)
+            }
+        }
+    }
+
+    fn remember(&self, header: &[u8], caller: Caller) -> Caller {
+        let mut verified = self.verified.write();
+        if verified.len() >= VERIFIED_MAX {
+            // Tokens are quickly verified again, but passwords are not.
+            verified.retain(|_, caller| caller.expires_at_ms == 0);
+        }
+        if verified.len() >= VERIFIED_MAX {
+            verified.clear();
+        }
+        verified.insert(sha256(header), caller.clone());
+        caller
+    }
+}

@@ -1,0 +1,156 @@
+//! Decides whether a caller may use an operation, and records the decision in the audit log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_auth::{ADMINISTRATOR, Action, AuditLevel, Resource};
+use cirrus_control_plane::ClusterView;
+use cirrus_evaluator::{Evaluators, Rights};
+use cirrus_proto::internal::v1::{Caller, CallerKind};
+use cirrus_proto::v1::AuditEvent;
+use cirrus_proto::{Failure, Reason};
+use cirrus_security_admin::{Records, Security, SecurityState};
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+
+/// How long a request waits for the catalog's leader.
+const LEARN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Who may use an operation.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Need {
+    /// Anybody. The request contains the proof.
+    Nothing,
+    /// Whoever has credentials, even while the node lacks the cluster's roles, so that they can see why it is not ready.
+    Identity,
+    /// Anybody whose credentials count.
+    Credentials,
+    /// Rights to the keys and databases in the request, which the operation checks once it has validated them.
+    Data,
+    /// This right, according to the catalog's leader.
+    Right(Action),
+    /// The same for a request that only looks. Programs repeat these every second, so the audit log takes them for reads.
+    RightToLook(Action),
+    /// This right according to this node, since the operation must work while the catalog has no leader.
+    LocalRight(Action),
+    /// The same for a request that only looks.
+    LocalRightToLook(Action),
+    /// Like `Right`. But a cluster gets its roles only after this request, so until then its first administrator's certificate must do.
+    RightOrFirstAdministrator(Action),
+}
+
+/// Applies the node's rights to requests.
+#[derive(Clone)]
+pub(crate) struct Authorizer {
+    cluster: Arc<ClusterView>,
+    evaluators: Arc<Evaluators>,
+    records: Arc<Records>,
+    state: Arc<SecurityState>,
+}
+
+impl Authorizer {
+    pub(crate) fn new(cluster: &Arc<ClusterView>, evaluators: &Arc<Evaluators>, security: &Security) -> Authorizer {
+        let records = security.records().clone();
+        let state = security.state().clone();
+        Authorizer { cluster: cluster.clone(), evaluators: evaluators.clone(), records, state }
+    }
+
+    pub(crate) fn rights(&self) -> &Rights {
+        self.evaluators.rights()
+    }
+
+    /// Checks what a method needs, whatever its request says.
+    pub(crate) fn check_method<'a>(
+        &'a self,
+        caller: &'a Caller,
+        method: &'a str,
+        need: Need,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let rights = self.rights();
+            let resource = Resource::Request(method);
+            let quietly = |action| rights.check_quietly(&rights.policy(), caller, |check| check(action, resource));
+            let looked = |action: Action| self.note(AuditLevel::Reads, caller, action.name(), resource);
+            match need {
+                Need::Nothing | Need::Data => Ok(()),
+                Need::Identity | Need::Credentials => match rights.check_caller(&rights.policy(), caller, method) {
+                    Err(Failure { reason: Reason::NotReady, .. })
+                        if matches!(need, Need::Identity) && !caller.is_anonymous() =>
+                    {
+                        Ok(())
+                    }
+                    checked => checked.map(|()| looked(Action::Read)),
+                },
+                Need::RightOrFirstAdministrator(_)
+                    if (self.cluster.info().is_none() || self.state.awaits_finalization())
+                        && is_first_administrator(caller) =>
+                {
+                    Ok(())
+                }
+                Need::Right(action) | Need::RightOrFirstAdministrator(action) => {
+                    self.check_with_latest(caller, action, resource).await
+                }
+                Need::RightToLook(action) => {
+                    quietly(action)?;
+                    self.learn_rights(caller).await?;
+                    quietly(action).map(|()| looked(action))
+                }
+                Need::LocalRight(action) => rights.check(caller, |check| check(action, resource)),
+                Need::LocalRightToLook(action) => quietly(action).map(|()| looked(action)),
+            }
+        })
+    }
+
+    /// Whether the caller has a right that a method does not need, but that adds to its answer. A caller without it is not audited.
+    pub(crate) fn allows(&self, caller: &Caller, action: Action, method: &str) -> bool {
+        let policy = self.rights().policy();
+        self.rights().check_caller(&policy, caller, method).is_ok()
+            && (!policy.is_enforced() || policy.decide(caller, action, &Resource::Request(method)).allowed)
+    }
+
+    /// Checks a request that no shard's leader checks again, with all changes of rights that have been acknowledged.
+    pub(crate) async fn check_with_latest(
+        &self,
+        caller: &Caller,
+        action: Action,
+        resource: Resource<'_>,
+    ) -> Result<(), Failure> {
+        // Whoever is denied here must not make the catalog's leader work.
+        self.rights().check_quietly(&self.rights().policy(), caller, |check| check(action, resource))?;
+        self.learn_rights(caller).await?;
+        self.rights().check(caller, |check| check(action, resource))
+    }
+
+    /// Waits until this node has all changes of rights that have been acknowledged.
+    pub(crate) async fn learn_rights(&self, caller: &Caller) -> Result<(), Failure> {
+        if self.is_checked(caller) {
+            self.records.learn_rights(Instant::now() + LEARN_TIMEOUT).await?;
+        }
+        Ok(())
+    }
+
+    fn is_checked(&self, caller: &Caller) -> bool {
+        self.rights().policy().is_enforced() && caller.kind() != CallerKind::Node
+    }
+
+    /// Records something that a client was allowed to do, where no decision has recorded it.
+    pub(crate) fn note(&self, level: AuditLevel, caller: &Caller, action: &str, resource: Resource<'_>) {
+        if self.is_checked(caller) {
+            self.rights().audit().record(level, caller, || AuditEvent {
+                at_ms: self.cluster.now_ms(),
+                action: action.to_owned(),
+                resource: resource.to_string(),
+                rule: "the caller may use this method".to_owned(),
+                ..AuditEvent::default()
+            });
+        }
+    }
+}
+
+/// Whether the caller has shown the certificate that `cirrus cert init` writes.
+fn is_first_administrator(caller: &Caller) -> bool {
+    caller.kind() == CallerKind::Account
+        && caller.name == ADMINISTRATOR
+        && caller.token_ids.is_empty()
+        && caller.password_epoch == 0
+}

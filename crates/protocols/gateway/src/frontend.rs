@@ -1,0 +1,323 @@
+//! The steps that all requests have in common.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_auth::baton::BatonKeys;
+use cirrus_control_plane::Routed;
+use cirrus_evaluator::Erasures;
+use cirrus_limiter::Permit;
+use cirrus_node::ClusterNode;
+use cirrus_platform::threads;
+use cirrus_proto::limits::{Limits, SqlLimits};
+use cirrus_proto::{Failure, Reason};
+use cirrus_security_admin::AuditLog;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::Instrument as _;
+
+use crate::authentication::{Authenticated, Authenticator, Credentials, Peer};
+use crate::authorization::{Authorizer, Need};
+use crate::capacity::Capacity;
+use crate::context::{Deadlines, RequestContext, RequestHead};
+use crate::forwarder::Forwarder;
+use crate::live::LiveQueries;
+use crate::memory::bodies::Bodies;
+use crate::metering::Meter;
+use crate::operations::{self, Operation};
+use crate::parsing::{self, LARGE_REQUEST_BYTES, ParserPool};
+use crate::pipeline::{self, Pipelines};
+use crate::recent_metrics::RecentMetrics;
+use crate::scan::Scans;
+use crate::settings::Settings;
+use crate::shards::Shards;
+use crate::streams::Stopping;
+use crate::streams::changes::Watchers;
+use crate::streams::databases::DatabaseStreams;
+use crate::trace;
+
+/// A request that exceeds its share is not refused sooner than this.
+const REFUSAL_DELAY: Duration = Duration::from_millis(250);
+/// Smaller answers are converted at once, and not counted.
+const CONVERTED_APART_FROM_BYTES: usize = 64 * 1024;
+
+/// The only way from a client's protocol into the cluster. The tables in `operations/` pass each request to one of these parts.
+pub struct Frontend {
+    pub(crate) node: Arc<ClusterNode>,
+    pub(crate) authenticator: Authenticator,
+    pub(crate) authorizer: Authorizer,
+    pub(crate) audit: Arc<AuditLog>,
+    pub(crate) capacity: Capacity,
+    pub(crate) shards: Arc<Shards>,
+    pub(crate) scans: Scans,
+    pub(crate) pipelines: Pipelines,
+    pub(crate) watchers: Watchers,
+    pub(crate) live_queries: LiveQueries,
+    pub(crate) database_streams: DatabaseStreams,
+    pub(crate) recent_metrics: RecentMetrics,
+    pub(crate) stopping: Stopping,
+    bodies: Arc<Bodies>,
+    parsers: ParserPool,
+    deadlines: Deadlines,
+}
+
+impl Frontend {
+    /// Creates the frontend of a node. Once `stopping` is true, streams end with SHUTTING_DOWN, so that their clients go on elsewhere.
+    pub fn new(
+        node: &Arc<ClusterNode>,
+        audit: Arc<AuditLog>,
+        forwarder: Arc<dyn Forwarder>,
+        settings: Settings,
+        stopping: watch::Receiver<bool>,
+    ) -> Frontend {
+        for method in operations::methods() {
+            method.metrics.seconds();
+        }
+        let (cluster, evaluators, deadlines) = (node.cluster(), node.evaluators(), settings.deadlines);
+        let (capacity, stopping) = (Capacity::new(&settings), Stopping::new(stopping));
+        let shards = Arc::new(Shards::new(cluster, node.router(), evaluators, deadlines, capacity.requests.clone()));
+        let authorizer = Authorizer::new(cluster, evaluators, node.security());
+        Frontend {
+            watchers: Watchers::new(
+                cluster,
+                node.changes(),
+                evaluators,
+                authorizer.clone(),
+                deadlines.longest,
+                stopping.clone(),
+            ),
+            live_queries: LiveQueries::new(
+                (cluster, &shards, node.changes()),
+                authorizer.clone(),
+                (capacity.watchers.clone(), capacity.live_results.clone()),
+                stopping.clone(),
+            ),
+            recent_metrics: RecentMetrics::new(cluster, evaluators, node.surveyor()),
+            scans: Scans::new(&shards),
+            pipelines: Pipelines::new(&shards, forwarder.clone(), &settings, stopping.clone()),
+            database_streams: DatabaseStreams::new(
+                &shards,
+                node.databases(),
+                *cluster.sql_limits(),
+                forwarder,
+                settings.stream_idle,
+            ),
+            bodies: Bodies::new(settings.requests, settings.request_bytes, deadlines.longest),
+            parsers: ParserPool::new(evaluators, settings.request_bytes),
+            authenticator: Authenticator::new(
+                cluster,
+                node.status(),
+                evaluators,
+                node.security(),
+                settings.identity_provider,
+            ),
+            authorizer,
+            node: node.clone(),
+            audit,
+            capacity,
+            shards,
+            stopping,
+            deadlines,
+        }
+    }
+
+    /// Finds out who sends a request. Call this before reading its body. `request` names it in the audit log if it is refused.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, NOT_READY; TOO_MANY_REQUESTS if too many passwords wait to be verified.
+    pub async fn authenticate(&self, shown: &impl Credentials, request: &str) -> Result<Authenticated, Failure> {
+        self.authenticator.client(shown, request).await
+    }
+
+    /// Like [`Frontend::authenticate`], but returns `None` instead of waiting for a password to be verified.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, NOT_READY.
+    pub fn try_authenticate(&self, shown: &impl Credentials, request: &str) -> Result<Option<Authenticated>, Failure> {
+        self.authenticator.try_client(shown, request)
+    }
+
+    /// Returns an anonymous client, for a request that is open to all. With `shown`, the connection must be as secure as the node demands.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED.
+    pub fn stranger(&self, shown: Option<&impl Credentials>, request: &str) -> Result<Authenticated, Failure> {
+        self.authenticator.stranger(shown, request)
+    }
+
+    /// Checks that a request comes from another node.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, PERMISSION_DENIED, WRONG_CLUSTER.
+    pub fn authenticate_peer(&self, shown: &impl Credentials, peer: Peer, request: &str) -> Result<(), Failure> {
+        self.authenticator.peer(shown, peer, request)
+    }
+
+    /// Runs the parser of a request that has `bytes` bytes. From [`LARGE_REQUEST_BYTES`] on, the request waits for its client's turn,
+    /// and is parsed on another thread at that client's cost.
+    ///
+    /// # Errors
+    /// Only for a large one: QUOTA_EXCEEDED, SHARE_EXCEEDED, TOO_MANY_REQUESTS, DEADLINE_EXCEEDED.
+    pub async fn parse_request<T: Send + 'static>(
+        &self,
+        head: &RequestHead,
+        bytes: usize,
+        parse: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        if bytes < LARGE_REQUEST_BYTES {
+            return Ok(parse());
+        }
+        let deadline = self.deadlines.deadline(Instant::now(), head.timeout);
+        let (job, parsed) = parsing::job(parse);
+        self.parsers.run_for_request(&head.client, bytes, deadline, job).await?;
+        parsed.await.map_err(Failure::internal)
+    }
+
+    /// Like [`Self::parse_request`], for a large message in a stream of requests, which is never refused.
+    ///
+    /// # Errors
+    /// INTERNAL if the parser panics.
+    pub async fn parse_stream_message<T: Send + 'static>(
+        &self,
+        client: &Authenticated,
+        parse: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let (job, parsed) = parsing::job(parse);
+        self.parsers.run_for_stream(&client.caller, job).await?;
+        parsed.await.map_err(Failure::internal)
+    }
+
+    /// Serves a request: admits it, sets its deadline, checks the right to its method, and runs it.
+    ///
+    /// # Errors
+    /// TOO_MANY_REQUESTS, SHARE_EXCEEDED, UNAUTHENTICATED, PERMISSION_DENIED, and those of the operation.
+    pub async fn serve<O: Operation>(&self, head: RequestHead, operation: O) -> Result<Routed<O::Response>, Failure> {
+        let (method, RequestHead { client, timeout, is_forwarded, origin, trace }) = (O::method(), head);
+        let (observation, span) = (method.metrics.begin(), trace::span(method.metrics.name(), trace));
+        let context = RequestContext {
+            method: method.metrics.name(),
+            caller: client.caller,
+            tenant: client.tenant,
+            started: observation.started(),
+            deadline: self.deadlines.deadline(observation.started(), timeout),
+            has_stated_deadline: timeout.is_some(),
+            is_forwarded,
+            origin,
+            holds_permit: true,
+        };
+        let outcome = async {
+            let _permit = self.capacity.requests.try_acquire(context.tenant)?;
+            if !matches!(method.need, Need::Data) {
+                self.authorizer.check_method(&context.caller, context.method, method.need).await?;
+            }
+            let routed = operation.run(self, &context).await?;
+            match context.origin.as_ref().and_then(|origin| origin.answers.dropped(|| O::answer_bytes(&routed.value))) {
+                None => Ok(routed),
+                Some(failure) => Err(failure),
+            }
+        }
+        .instrument(span.clone())
+        .await;
+        if let Err(Failure { reason: Reason::ShareExceeded, .. }) = &outcome {
+            // A client that ignores the retry delay must not keep the node busy with refusing it.
+            Box::pin(tokio::time::sleep_until(context.started + REFUSAL_DELAY)).await;
+        }
+        trace::record(&span, &outcome);
+        if O::IS_COUNTED_AT_END && outcome.is_ok() {
+            observation.discard()
+        } else {
+            observation.answer(&outcome)
+        }
+        outcome
+    }
+
+    /// Converts an answer to a protocol's own format, in which it takes about `bytes` bytes. A large one is converted on another thread,
+    /// at the cost of the client and of `user`, and counts towards the client's share of memory until the returned permit is dropped.
+    ///
+    /// # Errors
+    /// OUTCOME_UNKNOWN if that share is used up, so that the answer is dropped.
+    pub async fn convert_answer<T: Send + 'static>(
+        &self,
+        (client, user): (&Authenticated, &[u8]),
+        bytes: usize,
+        convert: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<(T, Option<Permit>), Failure> {
+        if bytes < CONVERTED_APART_FROM_BYTES {
+            return Ok((convert(), None));
+        }
+        let permit = self.capacity.converted_answers.try_acquire_many(client.tenant, bytes.div_ceil(1024)).map_err(
+            |refusal| {
+                let message = format!(
+                    "the answer of about {bytes} bytes was dropped, since {}; what the request changed is done",
+                    refusal.message
+                );
+                Failure::new(Reason::OutcomeUnknown, message)
+            },
+        )?;
+        let meter = Meter::new(self.node.evaluators(), &client.caller, user);
+        threads::spawn_blocking(move || (meter.measure(convert), Some(permit))).await.map_err(Failure::internal)
+    }
+
+    /// Returns the keys for a client's batons for a resource. They are the same on all nodes.
+    ///
+    /// # Errors
+    /// NOT_READY; those of a change to the catalog, if the cluster has never signed anything.
+    pub async fn baton_keys(&self, client: &Authenticated, resource: &[u8]) -> Result<BatonKeys, Failure> {
+        let (security, deadline) = (self.node.security(), Instant::now() + self.deadlines.default);
+        let (key, previous) =
+            (security.access().signing_key(deadline).await?, security.records().secrets()?.previous_token_key);
+        let scope = [&cirrus_auth::sha256(resource), client.caller.label().as_bytes()].concat();
+        Ok(BatonKeys::new([&key, &previous], &scope))
+    }
+
+    /// Checks that a request which names a cluster's id is meant for this cluster.
+    ///
+    /// # Errors
+    /// WRONG_CLUSTER.
+    pub fn check_cluster(&self, meant: &[u8]) -> Result<(), Failure> {
+        self.node.cluster().check_cluster(meant)
+    }
+
+    /// Returns the limits on bodies. A protocol registers there each body for which it has to wait.
+    #[inline]
+    pub fn bodies(&self) -> &Arc<Bodies> {
+        &self.bodies
+    }
+
+    /// Returns the limits on keys and values, which follow the cluster's settings.
+    pub fn limits(&self) -> Limits {
+        self.node.cluster().limits()
+    }
+
+    /// Returns the node's time, in Unix milliseconds.
+    pub fn now_ms(&self) -> u64 {
+        self.node.cluster().now_ms()
+    }
+
+    /// Returns what tells a protocol's caches of erasures.
+    pub fn erasures(&self) -> Erasures {
+        self.node.evaluators().erasures()
+    }
+
+    /// Returns the limits on databases.
+    pub fn sql_limits(&self) -> &SqlLimits {
+        self.node.cluster().sql_limits()
+    }
+
+    /// Returns the number of requests and streams that must end before the node can stop.
+    pub fn under_way(&self) -> usize {
+        self.capacity.under_way()
+    }
+
+    /// Takes the samples that `Cluster.GetMetrics` returns, until the future is dropped.
+    pub async fn sample_metrics(self: Arc<Self>) {
+        let methods = operations::methods().chain([operations::sql::SphivedbCall::method()]);
+        let for_data = methods.filter(|method| matches!(method.need, Need::Data)).map(|method| &method.metrics);
+        self.recent_metrics.sample(for_data.chain(&pipeline::METRICS).collect()).await;
+    }
+
+    /// Keeps the identity provider's keys current, until the future is dropped.
+    pub async fn follow_identity_provider(self: Arc<Self>) {
+        self.authenticator.follow_provider().await;
+    }
+}

@@ -1,0 +1,115 @@
+//! `Procedures.TestLibrary`: runs a test file in a child process. A test may fill its shards or never end, and a process can be killed.
+
+use std::io;
+use std::process::Stdio;
+use std::time::Duration;
+
+use cirrus_control_plane::Definitions;
+use cirrus_proto::internal::v1::test_worker_message::Kind;
+use cirrus_proto::internal::v1::{TestJob, TestWorkerMessage};
+use cirrus_proto::limits::Limits;
+use cirrus_proto::name::check_name;
+use cirrus_proto::v1::{
+    GetLibraryResponse, SqlGetSchemaRequest, SqlListSchemasRequest, TestLibraryRequest, TestLibraryResponse, TestResult,
+};
+use cirrus_proto::{Failure, Reason};
+use prost::Message;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::time::Instant;
+
+/// A node starts its own program with this one argument. The program must then follow `test_worker.proto` on its standard input and output.
+pub const TEST_WORKER_ARGUMENT: &str = "--test-worker";
+
+const TIME_MAX: Duration = Duration::from_secs(20);
+/// Leaves the response below gRPC's usual limit of 4 MiB.
+const REPORT_BYTES_MAX: usize = 3 * 1024 * 1024;
+
+pub(crate) async fn run(
+    definitions: &Definitions,
+    limits: Limits,
+    request: TestLibraryRequest,
+    deadline: Instant,
+) -> Result<TestLibraryResponse, Failure> {
+    check_name("name", &request.name)?;
+    limits.check_source("source", &request.source)?;
+    limits.check_source("tests", &request.tests)?;
+    let mut job = TestJob { request: Some(request), schemas: Vec::new() };
+    for listed in definitions.list_schemas(SqlListSchemasRequest {}, deadline).await?.schemas {
+        job.schemas
+            .extend(definitions.get_schema(SqlGetSchemaRequest { dbname: listed.dbname }, deadline).await?.schema);
+    }
+    let (mut worker, mut results) = (Worker::start().map_err(broken)?, Vec::new());
+    // The results so far should still reach the client.
+    let time = TIME_MAX.min(deadline.saturating_duration_since(Instant::now()) * 9 / 10);
+    let problem = match tokio::time::timeout(time, worker.run(&job, definitions, deadline, &mut results)).await {
+        Ok(problem) => problem?,
+        Err(_) => format!("the tests took more than {} ms", time.as_millis()),
+    };
+    Ok(TestLibraryResponse { results, problem })
+}
+
+/// Dropping it kills the process.
+struct Worker {
+    process: Child,
+    input: ChildStdin,
+    output: ChildStdout,
+}
+
+impl Worker {
+    fn start() -> io::Result<Worker> {
+        // Unlike the program's path, this is still the running version after a package has replaced the file.
+        let mut process = Command::new("/proc/self/exe")
+            .arg(TEST_WORKER_ARGUMENT)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?;
+        let (input, output) = process.stdin.take().zip(process.stdout.take()).ok_or(io::ErrorKind::BrokenPipe)?;
+        Ok(Worker { process, input, output })
+    }
+
+    async fn send(&mut self, message: &impl Message) -> Result<(), Failure> {
+        self.input.write_u32(message.encoded_len() as u32).await.map_err(broken)?;
+        self.input.write_all(&message.encode_to_vec()).await.map_err(broken)
+    }
+
+    /// Collects the results. Returns why they are incomplete, or an empty text.
+    async fn run(
+        &mut self,
+        job: &TestJob,
+        definitions: &Definitions,
+        deadline: Instant,
+        results: &mut Vec<TestResult>,
+    ) -> Result<String, Failure> {
+        self.send(job).await?;
+        let mut received_bytes = 0;
+        while let Ok(length) = self.output.read_u32().await {
+            received_bytes += length as usize;
+            if received_bytes > REPORT_BYTES_MAX {
+                return Ok(format!("the tests reported {received_bytes} bytes, above the limit of {REPORT_BYTES_MAX}"));
+            }
+            let mut encoded = vec![0; length as usize];
+            self.output.read_exact(&mut encoded).await.map_err(broken)?;
+            match TestWorkerMessage::decode(&encoded[..])
+                .map_err(broken)?
+                .kind
+                .ok_or_else(|| broken("an empty message"))?
+            {
+                Kind::GetLibrary(request) => match definitions.get_library(request, deadline).await {
+                    Err(Failure { reason: Reason::LibraryNotFound, .. }) => {
+                        self.send(&GetLibraryResponse::default()).await?
+                    }
+                    found => self.send(&found?).await?,
+                },
+                Kind::Result(result) => results.push(result),
+                Kind::End(problem) => return Ok(problem),
+            }
+        }
+        Ok(format!("the tests' process ended with {}", self.process.wait().await.map_err(broken)?))
+    }
+}
+
+fn broken(error: impl std::fmt::Display) -> Failure {
+    Failure::internal(format!("the process for the tests failed: {error}"))
+}

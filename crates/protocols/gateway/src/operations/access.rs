@@ -1,0 +1,169 @@
+//! Roles, accounts, tokens, quotas and the audit log.
+
+use cirrus_auth::changes::no_account;
+use cirrus_auth::{Action, AuditLevel, Policy, Resource, SCRIPT_PROCEDURE, needs, token};
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::v1::test_access_request::Subject;
+use cirrus_proto::v1::{self, Account, CallRequest};
+use tokio::sync::mpsc;
+
+use crate::authorization::Need;
+use crate::context::RequestContext;
+use crate::frontend::Frontend;
+use crate::metering::charge_own_user;
+use crate::streams::messages_of;
+
+operations! {
+    "Access/GetAccess": v1::GetAccessRequest => one v1::GetAccessResponse, Need::RightToLook(Action::Access),
+        |front, context, _| describe(front, context).await;
+    "Access/ChangeAccess": v1::ChangeAccessRequest => one v1::ChangeAccessResponse, Need::Right(Action::Access),
+        |front, context, request| {
+            let change = request.change.ok_or_else(|| Failure::invalid_field("change", "one must be set"))?;
+            front.node.security().access().change_access(&context.caller, change, context.deadline).await
+        };
+    "Access/CreateToken": v1::CreateTokenRequest => one v1::CreateTokenResponse, Need::Credentials,
+        |front, context, request| {
+            charge_own_user(front.node.evaluators(), context).await?;
+            sign(front, context, request).await
+        };
+    "Access/TestAccess": v1::TestAccessRequest => one v1::TestAccessResponse, Need::Credentials,
+        |front, context, request| {
+            charge_own_user(front.node.evaluators(), context).await?;
+            explain(front, context, request).await
+        };
+    "Access/FollowAudit": v1::FollowAuditRequest => stream v1::FollowAuditResponse, Need::LocalRight(Action::Audit),
+        |front, context, request| {
+            let (permit, (messages, stream)) = (front.capacity.audit_subscribers.try_acquire(context.tenant)?, mpsc::channel(1));
+            let (audit, stopping, caller) = (front.audit.clone(), front.stopping.clone(), context.caller.clone());
+            tokio::spawn(async move {
+                let outcome = stopping.or(audit.follow(&caller, request, &messages)).await;
+                drop(permit);
+                if let Err(failure) = outcome {
+                    // If this fails, the client has left and needs no answer.
+                    drop(messages.send(Err(failure)).await);
+                }
+            });
+            Ok(messages_of(stream))
+        };
+    "Access/GetUsage": v1::GetUsageRequest => one v1::GetUsageResponse, Need::RightToLook(Action::Cluster),
+        |front, context, request| front.node.security().usage().get_usage(request, context.deadline).await;
+}
+
+async fn describe(front: &Frontend, context: &RequestContext) -> Result<v1::GetAccessResponse, Failure> {
+    front.node.security().records().learn_rights(context.deadline).await?;
+    let policy = front.authorizer.rights().policy();
+    let accounts = policy.stored().accounts.iter().map(|(name, account)| Account {
+        name: name.clone(),
+        roles: account.roles.clone(),
+        has_password: !account.password_hash.is_empty(),
+    });
+    Ok(v1::GetAccessResponse {
+        roles: policy.roles(),
+        accounts: accounts.collect(),
+        libraries: policy.stored().libraries.values().cloned().collect(),
+        quotas: policy.stored().quotas.clone(),
+        enforced: policy.is_enforced(),
+    })
+}
+
+/// Returns another account as a caller, if the caller may act for it.
+async fn impersonate(front: &Frontend, context: &RequestContext, name: &str, purpose: &str) -> Result<Caller, Failure> {
+    let authorizer = &front.authorizer;
+    authorizer
+        .check_with_latest(&context.caller, Action::Access, Resource::Request(&format!("{purpose} for {name}")))
+        .await?;
+    let epoch = authorizer.rights().policy().account(name.as_bytes()).ok_or_else(|| no_account(name))?.epoch;
+    Ok(Caller { epoch, ..Caller::account(name) })
+}
+
+async fn sign(
+    front: &Frontend,
+    context: &RequestContext,
+    request: v1::CreateTokenRequest,
+) -> Result<v1::CreateTokenResponse, Failure> {
+    let (node, policy) = (&front.node, front.authorizer.rights().policy());
+    let mut parent = match request.account.as_str() {
+        "" => context.caller.clone(),
+        name => impersonate(front, context, name, "a token").await?,
+    };
+    // A certificate from another authority has no epoch, but its tokens must be revocable with the account.
+    if parent.epoch == 0 && parent.kind() == cirrus_proto::internal::v1::CallerKind::Account {
+        parent.epoch = policy.account(&parent.name).map_or(0, |account| account.epoch);
+    }
+    let id = rand::random::<u64>().max(1);
+    let caller = token::derive(&parent, &request, id, node.cluster().now_ms())?;
+    if let Some(role) =
+        request.only_roles.iter().find(|role| !front.authorizer.rights().policy().roles_of(&parent).contains(role))
+    {
+        return Err(Failure::invalid_field(
+            "only_roles",
+            format!("{} does not have the role {:?}", parent.label(), format!("{role:.64}")),
+        ));
+    }
+    let token = token::sign(&node.security().access().signing_key(context.deadline).await?, &caller);
+    let user = if caller.only_user.is_empty() {
+        String::new()
+    } else {
+        format!(" for user {}", caller.only_user.escape_ascii())
+    };
+    let made = format!("token {id:016x} of {}{user}", caller.label());
+    front.authorizer.note(AuditLevel::Writes, &context.caller, "create", Resource::Request(&made));
+    Ok(v1::CreateTokenResponse { token, id, expires_at_ms: caller.expires_at_ms })
+}
+
+async fn explain(
+    front: &Frontend,
+    context: &RequestContext,
+    request: v1::TestAccessRequest,
+) -> Result<v1::TestAccessResponse, Failure> {
+    let subject = match &request.subject {
+        None => context.caller.clone(),
+        Some(Subject::Token(text)) => front.authenticator.verify_token(text.trim())?,
+        Some(Subject::Account(name)) => impersonate(front, context, name, "a test").await?,
+    };
+    let policy = front.authorizer.rights().policy();
+    let (allowed, rule) = match policy.check_caller(&subject, || front.node.cluster().now_ms()) {
+        Err(failure) => (false, failure.message),
+        Ok(()) if request.action.is_empty() => (true, String::new()),
+        Ok(()) => decide(front, &policy, &subject, &request)?,
+    };
+    Ok(v1::TestAccessResponse {
+        caller: subject.label(),
+        roles: policy.roles_of(&subject).to_vec(),
+        expires_at_ms: subject.expires_at_ms,
+        token_id: subject.token_ids.last().copied().unwrap_or(0),
+        allowed,
+        rule,
+        only_user: subject.only_user,
+        read_only: subject.read_only,
+        only_roles: subject.only_roles,
+    })
+}
+
+fn decide(
+    front: &Frontend,
+    policy: &Policy,
+    subject: &Caller,
+    request: &v1::TestAccessRequest,
+) -> Result<(bool, String), Failure> {
+    let action = Action::parse(&request.action).map_err(|problem| Failure::invalid_field("action", problem))?;
+    let resource = match &request.prefix {
+        _ if action.is_administration() => Resource::Request(""),
+        _ if action.is_implied() => needs::database(request.database.as_ref())?,
+        _ if request.database.is_some() && action != Action::Call => needs::database(request.database.as_ref())?,
+        Some(prefix) if action == Action::Read => Resource::Prefix(prefix),
+        _ if request.key.is_empty() => return Err(Failure::invalid_field("key", "must be set")),
+        _ if action == Action::Call && request.procedure == SCRIPT_PROCEDURE => Resource::Script(&request.key),
+        _ if action == Action::Call => {
+            let call =
+                CallRequest { procedure: request.procedure.clone(), key: request.key.clone(), ..Default::default() };
+            cirrus_proto::name::ProcedureName::parse(&call.procedure)?;
+            let read_only = front.node.evaluators().is_read_only(&call);
+            Resource::Call { procedure: &request.procedure, key: &request.key, read_only }
+        }
+        _ => Resource::Key(&request.key),
+    };
+    let decision = policy.decide(subject, action, &resource);
+    Ok((decision.allowed, decision.to_string()))
+}

@@ -1,0 +1,137 @@
+//! Everything that a client can ask for. Each file has a table with one row for each operation:
+//!
+//! ```text
+//! "Service/Method": Request => shape Response, what it needs, |frontend, context, request| what runs it;
+//! ```
+//!
+//! | shape | what runs the operation returns |
+//! | --- | --- |
+//! | `routed` | a `Routed<Response>`, which names the leader if the request was forwarded |
+//! | `one` | a `Response` |
+//! | `stream` | `Messages<Response>`. The metrics count the request once the stream is open |
+//! | `finite` | the same, but the stream counts itself when it ends |
+
+use cirrus_control_plane::Routed;
+use cirrus_proto::Failure;
+
+use crate::authorization::Need;
+use crate::context::RequestContext;
+use crate::frontend::Frontend;
+use crate::observation::MethodMetrics;
+
+/// A request that [`Frontend::serve`] can serve: those of `cirrus.v1`, [`Pipeline`](crate::Pipeline), [`Import`](crate::Import) and
+/// [`SphivedbCall`](crate::SphivedbCall). No other crate can implement or run one, since it cannot name the types that this takes.
+pub trait Operation: Send + Sized {
+    /// The answer: a message, or [`Messages`](crate::Messages).
+    type Response: Send;
+
+    /// The name in metrics and in the audit log, such as "KeyValue/Get". For `cirrus.v1`, these are the service and the method.
+    const NAME: &'static str;
+
+    #[doc(hidden)]
+    const IS_COUNTED_AT_END: bool = false;
+
+    #[doc(hidden)]
+    fn method() -> &'static Method;
+
+    #[doc(hidden)]
+    fn answer_bytes(_: &Self::Response) -> usize {
+        0
+    }
+
+    #[doc(hidden)]
+    fn run<'a>(
+        self,
+        frontend: &'a Frontend,
+        context: &'a RequestContext,
+    ) -> impl Future<Output = Result<Routed<Self::Response>, Failure>> + Send;
+}
+
+/// The name and the metrics of an operation, and who may use it.
+pub struct Method {
+    pub(crate) metrics: MethodMetrics,
+    pub(crate) need: Need,
+}
+
+macro_rules! operations {
+    ($($name:literal: $request:ty => $shape:ident $response:ty, $need:expr, |$frontend:pat_param, $context:pat_param, $message:pat_param| $run:expr;)*) => {
+        pub(super) const METHODS: &[fn() -> &'static super::Method] = &[$(<$request as super::Operation>::method),*];
+
+        $(impl super::Operation for $request {
+            operations!(@items $shape $response);
+            const NAME: &'static str = $name;
+
+            #[inline]
+            fn method() -> &'static super::Method {
+                static METHOD: super::Method = super::Method { metrics: crate::observation::MethodMetrics::new($name), need: $need };
+                &METHOD
+            }
+
+            fn run<'a>(
+                self,
+                $frontend: &'a crate::frontend::Frontend,
+                $context: &'a crate::context::RequestContext,
+            ) -> impl Future<Output = Result<cirrus_control_plane::Routed<Self::Response>, cirrus_proto::Failure>> + Send {
+                let $message = self;
+                operations!(@future $shape $run)
+            }
+        })*
+    };
+    (@items stream $response:ty) => {
+        type Response = crate::streams::Messages<$response>;
+    };
+    (@items finite $response:ty) => {
+        operations!(@items stream $response);
+        const IS_COUNTED_AT_END: bool = true;
+    };
+    (@items $single:ident $response:ty) => {
+        type Response = $response;
+
+        fn answer_bytes(response: &$response) -> usize {
+            prost::Message::encoded_len(response)
+        }
+    };
+    (@future routed $run:expr) => {
+        async move { $run }
+    };
+    // These operations are rare or slow. A boxed future is compiled here, and not again for each protocol (docs/decisions/0054).
+    (@future $other:ident $run:expr) => {
+        futures::FutureExt::boxed(async move {
+            Result::<_, cirrus_proto::Failure>::map($run, cirrus_control_plane::Routed::anywhere)
+        })
+    };
+}
+
+/// Takes one variant out of a shard's answer.
+macro_rules! answer_of {
+    ($variant:path, $routed:expr) => {
+        crate::shards::fitting($routed, |answer| if let $variant(value) = answer { Some(value) } else { None })
+    };
+}
+
+// The tables come after the macros that they use.
+mod access;
+mod backups;
+mod cluster;
+mod history;
+pub(crate) mod key_value;
+mod live;
+mod procedures;
+mod security;
+pub(crate) mod sql;
+
+/// Returns the methods of all tables.
+pub(crate) fn methods() -> impl Iterator<Item = &'static Method> {
+    let tables = [
+        access::METHODS,
+        backups::METHODS,
+        cluster::METHODS,
+        history::METHODS,
+        key_value::METHODS,
+        live::METHODS,
+        procedures::METHODS,
+        security::METHODS,
+        sql::METHODS,
+    ];
+    tables.into_iter().flatten().map(|method| method())
+}

@@ -1,0 +1,208 @@
+//! SQLite databases and their schemas.
+
+use std::time::Duration;
+
+use cirrus_auth::{Action, Resource, needs};
+use cirrus_control_plane::Routed;
+use cirrus_evaluator::databases::result_sets;
+use cirrus_proto::internal::v1::{SqlExecute, command, query, query_result, reply};
+use cirrus_proto::{Failure, Principal, Reason, feature_level, v1};
+use cirrus_sql::json_rpc::{Answer, Call, check_offered};
+use tokio::time::Instant;
+
+use super::{Method, Operation};
+use crate::authorization::Need;
+use crate::context::RequestContext;
+use crate::frontend::Frontend;
+use crate::metering::Meter;
+use crate::observation::MethodMetrics;
+use crate::shards::{Shards, check_consistency};
+use crate::streams::{Messages, fleet, import, migration};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// Stores a file as a new database. The first message names the database, and all carry the file's bytes.
+pub struct Import(pub Messages<v1::SqlImportRequest>);
+
+operations! {
+    "Sql/Execute": v1::SqlExecuteRequest => routed v1::SqlExecuteResponse, Need::Data,
+        |front, context, request| execute(&front.shards, context, request, false).await;
+    "Sql/Query": v1::SqlQueryRequest => routed v1::SqlQueryResponse, Need::Data,
+        |front, context, request| {
+            cirrus_kv::statements(&request.statements, &front.shards.limits())?;
+            let (shard_id, consistency) = (shard_of(&front.shards, request.database.as_ref(), request.consistency)?, request.consistency);
+            let routed = front.shards.query(context, shard_id, query::Kind::SqlQuery(request), consistency).await?;
+            answer_of!(query_result::Kind::SqlQuery, routed)
+        };
+    "Sql/QueryStream": v1::SqlQueryStreamRequest => stream v1::SqlQueryStreamResponse, Need::Data,
+        |front, context, request| {
+            let permit = front.capacity.query_streams.try_acquire(context.tenant)?;
+            front.database_streams.start(context, permit, request).await
+        };
+    "Sql/Run": v1::SqlRunRequest => routed v1::SqlRunResponse, Need::Data,
+        |front, context, request| run_on_connection(front, context, request).await;
+    "Sql/QueryAll": v1::SqlQueryAllRequest => stream v1::SqlQueryAllResponse, Need::Data,
+        |front, context, request| {
+            let permit = front.capacity.fleet_queries.try_acquire(context.tenant)?;
+            fleet::start(front.node.cluster(), &front.shards, &front.stopping, permit, context, request)
+        };
+    "Sql/Remove": v1::SqlRemoveRequest => routed v1::SqlRemoveResponse, Need::Data,
+        |front, context, request| remove(front, context, request).await;
+    "Sql/Describe": v1::SqlDescribeRequest => routed v1::SqlDescribeResponse, Need::Data,
+        |front, context, request| {
+            let (shard_id, consistency) = (shard_of(&front.shards, request.database.as_ref(), request.consistency)?, request.consistency);
+            let routed = front.shards.query(context, shard_id, query::Kind::SqlDescribe(request), consistency).await?;
+            answer_of!(query_result::Kind::SqlDescribe, routed)
+        };
+    "Sql/List": v1::SqlListRequest => one v1::SqlListResponse, Need::Data,
+        |front, context, request| {
+            check_consistency(request.consistency)?;
+            front.shards.rights().check(&context.caller, |check| check(Action::Read, Resource::Databases(request.dbname.as_deref())))?;
+            front.node.databases().list_databases(Principal::Client(&context.caller), request, context.deadline).await
+        };
+    "Sql/Export": v1::SqlExportRequest => stream v1::SqlExportResponse, Need::Data,
+        |front, context, request| front.database_streams.start(context, front.capacity.exports.try_acquire(context.tenant)?, request).await;
+    "Sql/Import": Import => one v1::SqlImportResponse, Need::Data,
+        |front, context, Import(messages)| {
+            let limits = *front.sql_limits();
+            import::run(&front.shards, front.node.databases(), &front.capacity.imports, limits, context, messages).await
+        };
+    "Sql/PutSchema": v1::SqlPutSchemaRequest => one v1::SqlPutSchemaResponse, Need::Right(Action::Schema),
+        |front, context, request| front.node.definitions().put_schema(request, context.deadline).await;
+    "Sql/TrySchema": v1::SqlTrySchemaRequest => one v1::SqlTrySchemaResponse, Need::Right(Action::Schema),
+        |front, context, request| {
+            let _permit = front.capacity.migrations.try_acquire(context.tenant)?;
+            front.node.rollouts().try_schema(request, context.long_deadline(&front.shards.deadlines())).await
+        };
+    "Sql/ChangeRollout": v1::SqlChangeRolloutRequest => one v1::SqlChangeRolloutResponse, Need::Right(Action::Schema),
+        |front, context, request| front.node.rollouts().change(request, context.deadline).await;
+    "Sql/GetSchema": v1::SqlGetSchemaRequest => one v1::SqlGetSchemaResponse, Need::RightToLook(Action::Schema),
+        |front, context, request| front.node.definitions().get_schema(request, context.deadline).await;
+    "Sql/ListSchemas": v1::SqlListSchemasRequest => one v1::SqlListSchemasResponse, Need::RightToLook(Action::Schema),
+        |front, context, request| front.node.definitions().list_schemas(request, context.deadline).await;
+    "Sql/SchemaStatus": v1::SqlSchemaStatusRequest => one v1::SqlSchemaStatusResponse, Need::Right(Action::Schema),
+        |front, context, request| front.node.definitions().schema_status(request, context.deadline).await;
+    "Sql/MigrateDatabases": v1::SqlMigrateDatabasesRequest => stream v1::SqlMigrateDatabasesResponse, Need::Right(Action::Schema),
+        |front, context, request| {
+            let permit = front.capacity.migrations.try_acquire(context.tenant)?;
+            migration::start(front.node.definitions(), permit, request)
+        };
+    "Sql/PutSphivedbSettings": v1::SqlPutSphivedbSettingsRequest => one v1::SqlPutSphivedbSettingsResponse, Need::Right(Action::Schema),
+        |front, context, request| front.node.definitions().put_sphivedb_settings(request, context.deadline).await;
+}
+
+/// Validates a read of one database, and returns its shard.
+fn shard_of(shards: &Shards, database: Option<&v1::SqlDatabase>, consistency: i32) -> Result<u32, Failure> {
+    check_consistency(consistency)?;
+    shards.router().shard_of_user(&cirrus_kv::named_database(database)?.user)
+}
+
+async fn execute(
+    shards: &Shards,
+    context: &RequestContext,
+    request: v1::SqlExecuteRequest,
+    is_like_sphivedb: bool,
+) -> Result<Routed<v1::SqlExecuteResponse>, Failure> {
+    let execute = SqlExecute { request: Some(request), scripts: is_like_sphivedb, types_as_written: is_like_sphivedb };
+    answer_of!(reply::Kind::SqlExecute, shards.command(context, command::Kind::SqlExecute(execute)).await?)
+}
+
+/// An ORM does not retry, so this node finds out what has become of a statement whose leader has failed.
+async fn run_on_connection(
+    front: &Frontend,
+    context: &RequestContext,
+    mut request: v1::SqlRunRequest,
+) -> Result<Routed<v1::SqlRunResponse>, Failure> {
+    let cluster = front.node.cluster();
+    cluster.check_feature_level(feature_level::TRANSACTIONS)?;
+    request.request_id.get_or_insert_with(|| {
+        let client_id = rand::random::<[u8; 16]>().to_vec().into();
+        v1::RequestId { client_id, sequence: 1, acknowledged_below: 0, sent_at_ms: cluster.now_ms() }
+    });
+    let (context, mut unknown) =
+        (RequestContext { deadline: context.long_deadline(&front.shards.deadlines()), ..context.clone() }, None);
+    loop {
+        match front.shards.command(&context, command::Kind::SqlRun(Box::new(request.clone()))).await {
+            Ok(routed) => return Ok(answer_of!(reply::Kind::SqlRun, routed)?.map(|response| *response)),
+            Err(failure)
+                if failure.reason == Reason::OutcomeUnknown && Instant::now() + RETRY_PAUSE < context.deadline =>
+            {
+                unknown = Some(failure)
+            }
+            // This only proves that the last attempt had no effect.
+            Err(failure) => return Err(unknown.unwrap_or(failure)),
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn remove(
+    front: &Frontend,
+    context: &RequestContext,
+    request: v1::SqlRemoveRequest,
+) -> Result<Routed<v1::SqlRemoveResponse>, Failure> {
+    if let Some(id) = &request.request_id {
+        cirrus_kv::sessions::check_request_id(id)?;
+    }
+    front.shards.rights().check(&context.caller, |check| {
+        let resource = needs::database(request.database.as_ref())?;
+        check(Action::Write, resource)?;
+        check(Action::Ddl, resource)
+    })?;
+    let removed = front
+        .node
+        .databases()
+        .remove_database(&context.caller, request, context.deadline, !context.is_forwarded)
+        .await?;
+    Ok(removed.map(|()| v1::SqlRemoveResponse {}))
+}
+
+/// A call as SPHiveDB understands it: only offered dbfiles and dbnames count, dbnames ignore case, and each statement may be a script.
+pub struct SphivedbCall(pub Call);
+
+impl Operation for SphivedbCall {
+    type Response = Answer;
+    const NAME: &'static str = "sphivedb";
+
+    fn method() -> &'static Method {
+        static METHOD: Method = Method { metrics: MethodMetrics::new(SphivedbCall::NAME), need: Need::Data };
+        &METHOD
+    }
+
+    async fn run(self, front: &Frontend, context: &RequestContext) -> Result<Routed<Answer>, Failure> {
+        let (call, id, rights) = (&self.0, self.0.database(), front.shards.rights());
+        let database =
+            v1::SqlDatabase { dbfile: id.dbfile, user: id.user.clone(), dbname: id.dbname.to_ascii_lowercase() };
+        if front.node.evaluators().sphivedb_offers(id.dbfile, &database.dbname) != Ok((true, true)) {
+            // This node's catalog may lag. Asking the catalog's leader is work, so it needs a right and is charged.
+            rights.check(&context.caller, |check| {
+                check(Action::Write, Resource::Database(&database.user, &database.dbname))
+            })?;
+            let running =
+                Meter::new(front.node.evaluators(), &context.caller, &id.user).enter(context.deadline).await?;
+            let (has_dbfile, has_dbname) =
+                front.node.definitions().sphivedb_offers(id.dbfile, &database.dbname, context.deadline).await?;
+            // `check_offered` expects the range of dbfiles that may be used: here only the request's, or only a different one.
+            let offered = if has_dbfile { id.dbfile } else { !id.dbfile };
+            check_offered(call, &(offered..=offered), |_| has_dbname)?;
+            running.refund();
+        }
+        let answer = match self.0 {
+            Call::Execute { statements, .. } => {
+                let statements =
+                    statements.into_iter().map(|one| v1::SqlStatement { sql: one.sql, ..Default::default() }).collect();
+                let request = v1::SqlExecuteRequest { database: Some(database), statements, request_id: None };
+                Answer::Executed(result_sets(execute(&front.shards, context, request, true).await?.value.results)?)
+            }
+            Call::Remove { .. } => {
+                match remove(front, context, v1::SqlRemoveRequest { database: Some(database), request_id: None }).await
+                {
+                    // SPHiveDB also reported success if the database did not exist, and its Java client relies on that.
+                    Ok(_) | Err(Failure { reason: Reason::DatabaseNotFound, .. }) => Answer::Removed,
+                    Err(failure) => return Err(failure),
+                }
+            }
+        };
+        Ok(Routed::anywhere(answer))
+    }
+}

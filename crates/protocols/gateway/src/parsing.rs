@@ -1,0 +1,107 @@
+//! Parses large requests on other threads, at their callers' cost.
+//!
+//! Rights can only be checked once a request is parsed, and a megabyte of tiny elements takes far longer to parse than to receive. On the
+//! runtime's threads, even a caller without any right could keep everybody waiting with that.
+
+use std::sync::Arc;
+
+use cirrus_evaluator::Evaluators;
+use cirrus_limiter::{FairSemaphore, Limiter};
+use cirrus_platform::threads;
+use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::{Failure, Reason};
+use futures::future::BoxFuture;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::authentication::Authenticated;
+use crate::metering::Meter;
+
+/// Smaller requests are parsed at once, on the thread that has received them.
+pub const LARGE_REQUEST_BYTES: usize = 32 * 1024;
+
+/// Each parser may need tens of megabytes. One caller gets at most three of them.
+const PARSERS_MAX: usize = 4;
+
+/// A parser that delivers its own result. Without the result's type, the code that runs it is compiled once, and not for each method.
+pub(crate) type Job = Box<dyn FnOnce() + Send>;
+
+/// Returns a job, and where its result will be.
+pub(crate) fn job<T: Send + 'static>(parse: impl FnOnce() -> T + Send + 'static) -> (Job, oneshot::Receiver<T>) {
+    let (sender, result) = oneshot::channel();
+    // Sending fails if the client has left.
+    (Box::new(move || drop(sender.send(parse()))), result)
+}
+
+/// Runs the parsers of large requests.
+pub(crate) struct ParserPool {
+    evaluators: Arc<Evaluators>,
+    permits: Arc<FairSemaphore>,
+    /// Counts the kibibytes of the requests that wait, or are being parsed.
+    memory: Limiter,
+}
+
+impl ParserPool {
+    pub(crate) fn new(evaluators: &Arc<Evaluators>, memory_bytes: usize) -> ParserPool {
+        ParserPool {
+            evaluators: evaluators.clone(),
+            permits: Arc::new(FairSemaphore::new(PARSERS_MAX)),
+            memory: Limiter::with_metric("KiB of unparsed requests", memory_bytes.div_ceil(1024)),
+        }
+    }
+
+    /// Runs the job for a request of this size, in the queue and under the quota that the request itself will meet.
+    pub(crate) fn run_for_request<'a>(
+        &'a self,
+        client: &'a Authenticated,
+        bytes: usize,
+        deadline: Instant,
+        job: Job,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let _memory = self.memory.try_acquire_many(client.tenant, bytes.div_ceil(1024))?;
+            let meter = self.meter(&client.caller);
+            meter.enter(deadline).await?.refund();
+
+            let late = || Failure::new(Reason::DeadlineExceeded, "the deadline passed before the request was parsed");
+            timeout_at(deadline, self.run(&client.caller, meter, job)).await.map_err(|_| late())?
+        })
+    }
+
+    /// Runs the job for a message in a stream. A refusal would end the whole stream, so the message only waits for its caller's debt.
+    /// A stream has one such message at a time, so the limit on streams bounds their memory.
+    pub(crate) fn run_for_stream<'a>(&'a self, caller: &'a Caller, job: Job) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let meter = self.meter(caller);
+            let pause = meter.pause_owed();
+            if !pause.is_zero() {
+                sleep(pause).await;
+            }
+            self.run(caller, meter, job).await
+        })
+    }
+
+    /// A request may name a user whom its caller does not reach, so only a token's own user pays.
+    fn meter(&self, caller: &Caller) -> Meter {
+        Meter::new(&self.evaluators, caller, b"")
+    }
+
+    /// Waits for a permit in a task of its own: a stream is not polled while its client reads no answers, and would sit on the permit.
+    async fn run(&self, caller: &Caller, meter: Meter, job: Job) -> Result<(), Failure> {
+        let permits = self.permits.clone();
+        let holder = [caller.label().as_bytes(), b"/", &caller.only_user].concat();
+
+        // Dropping the set ends the wait.
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            let permit = permits.acquire(&holder).await?;
+            let parsing = threads::spawn_blocking(move || {
+                meter.measure(job);
+                drop(permit);
+            });
+            parsing.await.map_err(Failure::internal)
+        });
+        task.join_next().await.expect("the set has a task").map_err(Failure::internal)?
+    }
+}

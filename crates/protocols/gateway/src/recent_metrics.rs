@@ -1,0 +1,150 @@
+//! Keeps the last minutes of a node's requests and calls, so that the console has charts without Prometheus.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_control_plane::{ClusterView, Surveyor};
+use cirrus_evaluator::Evaluators;
+use cirrus_proto::Failure;
+use cirrus_proto::name::check_name;
+use cirrus_proto::v1::{GetMetricsRequest, GetMetricsResponse, MetricsSample};
+use parking_lot::Mutex;
+
+use crate::observation::MethodMetrics;
+
+const INTERVAL_MS: u64 = 2000;
+const KEPT_MS: u64 = 15 * 60 * 1000;
+
+/// Samples by their time.
+#[derive(Default)]
+struct Series(BTreeMap<u64, MetricsSample>);
+
+impl Series {
+    /// Adds a sample to the one with the same time.
+    fn add(&mut self, more: MetricsSample) {
+        let sum = self.0.entry(more.at_ms).or_default();
+        sum.at_ms = more.at_ms;
+        sum.requests += more.requests;
+        sum.server_errors += more.server_errors;
+        sum.client_errors += more.client_errors;
+        sum.latency_counts.resize(sum.latency_counts.len().max(more.latency_counts.len()), 0);
+        sum.latency_counts.iter_mut().zip(more.latency_counts).for_each(|(sum, more)| *sum += more);
+        for more in more.calls {
+            match sum.calls.binary_search_by(|sum| (&sum.library, sum.version).cmp(&(&more.library, more.version))) {
+                Ok(index) => {
+                    sum.calls[index].calls += more.calls;
+                    sum.calls[index].failures += more.failures;
+                }
+                Err(index) => sum.calls.insert(index, more),
+            }
+        }
+    }
+
+    /// Drops the old samples, and those from before the clock was set back.
+    fn prune(&mut self, now_ms: u64) {
+        self.0.retain(|at_ms, _| now_ms.checked_sub(*at_ms).is_some_and(|age_ms| age_ms < KEPT_MS));
+    }
+
+    fn select(&self, request: &GetMetricsRequest) -> Series {
+        let copy = |sample: &MetricsSample| MetricsSample {
+            calls: sample.calls.iter().filter(|count| count.library == request.library).cloned().collect(),
+            latency_counts: sample.latency_counts.clone(),
+            ..*sample
+        };
+        Series(self.0.range(request.since_ms..).map(|(at_ms, sample)| (*at_ms, copy(sample))).collect())
+    }
+}
+
+pub(crate) struct RecentMetrics {
+    cluster: Arc<ClusterView>,
+    evaluators: Arc<Evaluators>,
+    surveyor: Arc<Surveyor>,
+    series: Mutex<Series>,
+}
+
+impl RecentMetrics {
+    pub(crate) fn new(cluster: &Arc<ClusterView>, evaluators: &Arc<Evaluators>, surveyor: &Arc<Surveyor>) -> Self {
+        RecentMetrics {
+            cluster: cluster.clone(),
+            evaluators: evaluators.clone(),
+            surveyor: surveyor.clone(),
+            series: Mutex::default(),
+        }
+    }
+
+    /// Samples these methods and all calls, until the future is dropped. All nodes do so at the same times, so their samples add up.
+    pub(crate) async fn sample(&self, methods: Vec<&'static MethodMetrics>) {
+        loop {
+            let now_ms = self.cluster.now_ms();
+            let at_ms = (now_ms + 1).next_multiple_of(INTERVAL_MS);
+            tokio::time::sleep(Duration::from_millis(at_ms - now_ms)).await;
+            let mut series = self.series.lock();
+            series.add(MetricsSample { at_ms, calls: self.evaluators.take_call_counts(), ..MetricsSample::default() });
+            methods.iter().for_each(|method| series.add(MetricsSample { at_ms, ..method.take_sample() }));
+            series.prune(at_ms);
+        }
+    }
+
+    pub(crate) async fn get(&self, request: GetMetricsRequest) -> Result<GetMetricsResponse, Failure> {
+        if !request.library.is_empty() {
+            check_name("library", &request.library)?;
+        }
+        let others = if request.local { Vec::new() } else { self.surveyor.metrics_of_others(&request).await };
+        let (mut sums, mut unreachable_node_ids) = (self.series.lock().select(&request), Vec::new());
+        for (node_id, answer) in others {
+            match answer {
+                Some(answer) => answer.samples.into_iter().for_each(|sample| sums.add(sample)),
+                None => unreachable_node_ids.push(node_id),
+            }
+        }
+        Ok(GetMetricsResponse {
+            samples: sums.0.into_values().collect(),
+            interval_ms: INTERVAL_MS,
+            unreachable_node_ids,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cirrus_proto::v1::CallCount;
+
+    use super::*;
+
+    #[test]
+    fn samples_of_one_time_add_up_and_list_only_the_wanted_library() {
+        let count =
+            |library: &str, version, calls| CallCount { library: library.into(), version, calls, failures: calls / 2 };
+        let (method, mut series) = (MethodMetrics::new("Test/Sampled"), Series::default());
+        for (code, took_us, calls) in [
+            (0, 0, count("shop", 2, 2)),
+            (14, 9, count("shop", 1, 2)),
+            (3, 15, count("shop", 2, 4)),
+            (1, 2, count("other", 1, 2)),
+        ] {
+            method.record(code, Duration::from_micros(took_us));
+            series.add(MetricsSample { at_ms: 2000, calls: vec![calls], ..method.take_sample() });
+        }
+        let expected = MetricsSample {
+            at_ms: 2000,
+            requests: 4,
+            server_errors: 1,
+            client_errors: 1,
+            latency_counts: vec![1, 1, 0, 2],
+            calls: vec![count("shop", 1, 2), count("shop", 2, 6)],
+        };
+        let selected = series.select(&GetMetricsRequest { library: "shop".into(), ..Default::default() });
+        assert_eq!(Vec::from_iter(selected.0.into_values()), [expected]);
+    }
+
+    #[test]
+    fn the_samples_stay_few_even_if_the_clock_goes_back() {
+        let mut series = Series::default();
+        for at_ms in (5000..6000).chain(0..1000).map(|number| number * INTERVAL_MS) {
+            series.add(MetricsSample { at_ms, ..Default::default() });
+            series.prune(at_ms);
+        }
+        assert_eq!(series.0.len() as u64, KEPT_MS / INTERVAL_MS);
+    }
+}

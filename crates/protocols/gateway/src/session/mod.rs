@@ -1,0 +1,182 @@
+//! For protocols that log in once and have no request ids. The node attaches its own, and retries through a change of leader.
+
+mod login;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_auth::{Action, Resource};
+use cirrus_evaluator::{Claim, Shares};
+use cirrus_proto::v1::{KeyValuePair, RequestId, ScanRequest};
+use cirrus_proto::{Advice, Failure, Reason};
+use futures::TryStreamExt as _;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+pub use self::login::Transport;
+use crate::{Authenticated, Frontend, Operation, RequestHead};
+
+const RETRIES_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// Opens the sessions of one protocol.
+pub struct Sessions {
+    frontend: Arc<Frontend>,
+    protocol: &'static str,
+    /// The last request id of each client id that is not in use. Connections share them, since shards remember each for minutes.
+    idle_ids: Mutex<Vec<RequestId>>,
+}
+
+/// A client that has logged in.
+pub struct Session {
+    shared: Arc<Sessions>,
+    head: RequestHead,
+}
+
+impl Sessions {
+    /// `protocol` names a refused login in the audit log.
+    pub fn new(frontend: Arc<Frontend>, protocol: &'static str) -> Arc<Sessions> {
+        Arc::new(Sessions { frontend, protocol, idle_ids: Mutex::default() })
+    }
+
+    /// Whether a login without a secret is certain to be refused.
+    pub fn needs_secret(&self, transport: &dyn Transport) -> bool {
+        let names_caller = transport.certificate().is_some_and(|certificate| certificate.names.is_some());
+        !names_caller && self.frontend.node.evaluators().rights().policy().is_enforced()
+    }
+
+    /// `secret` is an account and its password, or `_token` and a token. Without one, the caller is that of the certificate, or anonymous.
+    ///
+    /// # Errors
+    /// Like [`Frontend::authenticate`].
+    pub async fn log_in(
+        self: &Arc<Self>,
+        transport: &dyn Transport,
+        secret: Option<[&[u8]; 2]>,
+    ) -> Result<Session, Failure> {
+        let client = retrying(|_| login::log_in(&self.frontend, transport, self.protocol, secret)).await?;
+        Ok(Session {
+            shared: self.clone(),
+            head: RequestHead { client, timeout: None, is_forwarded: false, origin: None, trace: None },
+        })
+    }
+}
+
+impl Session {
+    /// Returns who has logged in.
+    pub fn client(&self) -> &Authenticated {
+        &self.head.client
+    }
+
+    /// Returns why the client's credentials no longer count, if they have expired or were revoked since the login.
+    pub fn revocation(&self) -> Option<Failure> {
+        // A node that is not sure of the rights lets each request wait until it is.
+        self.check_caller().err().filter(|failure| failure.reason == Reason::Unauthenticated)
+    }
+
+    /// Whether the client may run one of Redis's scripts with this key. A refusal is not audited.
+    pub fn may_run_script(&self, key: &[u8]) -> bool {
+        let policy = self.shared.frontend.authorizer.rights().policy();
+        policy.decide(self.client().caller(), Action::Call, &Resource::Script(key)).allowed
+    }
+
+    /// Counts a command that the protocol answers by itself, after waiting for the client's debt and its user's quota.
+    ///
+    /// # Errors
+    /// Like [`Session::read`].
+    pub async fn admit(&self) -> Result<(), Failure> {
+        let deadline = Instant::now() + RETRIES_TIMEOUT;
+        retrying(|_| async {
+            self.check_caller()?;
+            // It needs no shard, so it does not queue behind requests that wait for one.
+            self.shares().await_credit(self.claim(), deadline).await?;
+            self.shares().enter_now(self.claim(), &self.shared.frontend.authorizer.rights().policy()).map(drop)
+        })
+        .await
+    }
+
+    /// Runs the protocol's own work on this thread, and charges its time. The client's next requests wait for any debt.
+    pub fn measure(&self, work: &mut dyn FnMut()) {
+        self.shares().measure(self.claim(), work);
+    }
+
+    /// Returns how long the protocol's own work must pause before it goes on.
+    pub fn pause_owed(&self) -> Duration {
+        self.shares().pause_owed(self.claim())
+    }
+
+    fn check_caller(&self) -> Result<(), Failure> {
+        let rights = self.shared.frontend.authorizer.rights();
+        rights.check_caller(&rights.policy(), self.client().caller(), self.shared.protocol)
+    }
+
+    fn shares(&self) -> &Arc<Shares> {
+        self.shared.frontend.node.evaluators().shares()
+    }
+
+    fn claim(&self) -> Claim<'_> {
+        Claim::of_caller(Some(self.client().caller()), b"")
+    }
+
+    /// Serves an operation that is safe to repeat.
+    ///
+    /// # Errors
+    /// Those that waiting does not fix, and others after 30 seconds.
+    pub async fn read<O: Operation + Clone + Sync>(&self, operation: O) -> Result<O::Response, Failure> {
+        retrying(|_| self.serve(operation.clone())).await
+    }
+
+    /// Returns all pairs of a scan, which should have a limit.
+    ///
+    /// # Errors
+    /// Like [`Session::read`].
+    pub async fn scan(&self, request: ScanRequest) -> Result<Vec<KeyValuePair>, Failure> {
+        retrying(|_| async { self.serve(request.clone()).await?.map_ok(|page| page.pairs).try_concat().await }).await
+    }
+
+    /// Serves an operation at most once. `make` gets its id, and whether this is the first attempt.
+    ///
+    /// # Errors
+    /// Like [`Session::read`]. Unless it is OUTCOME_UNKNOWN, nothing has changed.
+    pub async fn write<O: Operation>(
+        &self,
+        make: impl Fn(RequestId, bool) -> O + Sync,
+    ) -> Result<O::Response, Failure> {
+        let new = || RequestId { client_id: Bytes::copy_from_slice(&rand::random::<[u8; 16]>()), ..Default::default() };
+        let last = self.shared.idle_ids.lock().pop().unwrap_or_else(new);
+        let sequence = last.sequence + 1;
+        let id =
+            RequestId { sequence, acknowledged_below: sequence, sent_at_ms: self.shared.frontend.now_ms(), ..last };
+        let outcome = retrying(|is_first| self.serve(make(id.clone(), is_first))).await;
+        self.shared.idle_ids.lock().push(id);
+        outcome
+    }
+
+    async fn serve<O: Operation>(&self, operation: O) -> Result<O::Response, Failure> {
+        // Boxed, so that an idle connection stays small.
+        Ok(Box::pin(self.shared.frontend.serve(self.head.clone(), operation)).await?.value)
+    }
+}
+
+async fn retrying<T, F: Future<Output = Result<T, Failure>>>(attempt: impl Fn(bool) -> F) -> Result<T, Failure> {
+    let (gives_up, mut unknown, mut is_first) = (Instant::now() + RETRIES_TIMEOUT, None, true);
+    loop {
+        let failure = match attempt(std::mem::take(&mut is_first)).await {
+            Ok(answer) => return Ok(answer),
+            Err(failure) => failure,
+        };
+        // After a later failure, the earlier attempt may still take effect.
+        if failure.advice() == Advice::OutcomeUnknown {
+            unknown = Some(Failure::new(Reason::OutcomeUnknown, &failure.message));
+        }
+        let next = Instant::now() + failure.retry_after.unwrap_or(RETRY_PAUSE);
+        if matches!(failure.advice(), Advice::FixRequest | Advice::Report)
+            || failure.reason == Reason::DiskFull
+            || next >= gives_up
+        {
+            return Err(unknown.unwrap_or(failure));
+        }
+        tokio::time::sleep_until(next).await;
+    }
+}

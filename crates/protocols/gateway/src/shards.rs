@@ -1,0 +1,249 @@
+//! The way of a client's command or query to its shard: it is validated, authorized and audited, and routed. The replica that runs it
+//! decides again, and charges it.
+
+use std::sync::Arc;
+
+use cirrus_auth::needs;
+use cirrus_control_plane::{ClusterView, Routed, Router};
+use cirrus_evaluator::{Evaluators, Rights};
+use cirrus_kv::check_key;
+use cirrus_limiter::Limiter;
+use cirrus_proto::internal::v1::{
+    Caller, Command, CommandFailure, Query, QueryResult, Reply, command, query, query_result, reply,
+};
+use cirrus_proto::limits::Limits;
+use cirrus_proto::v1::{GetRequest, ReadConsistency};
+use cirrus_proto::{Failure, Reason};
+use futures::future::BoxFuture;
+use prost::Message as _;
+use tokio::time::Instant;
+use tracing::field::Empty;
+use tracing::{Instrument as _, Span};
+
+use crate::context::{Deadlines, RequestContext};
+use crate::memory::answers::Origin;
+
+/// Runs clients' commands and queries.
+pub(crate) struct Shards {
+    cluster: Arc<ClusterView>,
+    router: Arc<Router>,
+    evaluators: Arc<Evaluators>,
+    deadlines: Deadlines,
+    requests: Limiter,
+}
+
+impl Shards {
+    /// `requests` counts the running requests. A read steps aside there while it waits for its client.
+    pub(crate) fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        evaluators: &Arc<Evaluators>,
+        deadlines: Deadlines,
+        requests: Limiter,
+    ) -> Shards {
+        Shards { cluster: cluster.clone(), router: router.clone(), evaluators: evaluators.clone(), deadlines, requests }
+    }
+
+    pub(crate) fn router(&self) -> &Router {
+        &self.router
+    }
+
+    pub(crate) fn evaluators(&self) -> &Arc<Evaluators> {
+        &self.evaluators
+    }
+
+    pub(crate) fn rights(&self) -> &Rights {
+        self.evaluators.rights()
+    }
+
+    pub(crate) fn limits(&self) -> Limits {
+        self.cluster.limits()
+    }
+
+    pub(crate) fn deadlines(&self) -> Deadlines {
+        self.deadlines
+    }
+
+    /// Validates a command, and decides whether the caller may send it. Returns its shard.
+    pub(crate) fn check_command(&self, caller: &Caller, command: &Command) -> Result<u32, Failure> {
+        cirrus_kv::validate(command, &self.limits())?;
+        self.rights().check(caller, |check| needs::of_command(command, check))?;
+        self.router.shard_of_command(command)
+    }
+
+    /// Validates a read of one key, and returns its shard.
+    pub(crate) fn validate_get(&self, get: &GetRequest) -> Result<u32, Failure> {
+        check_key(&get.key, &self.limits())?;
+        check_consistency(get.consistency)?;
+        self.router.shard_of(&get.key)
+    }
+
+    /// Runs a command on the shard of its keys.
+    pub(crate) async fn command(
+        &self,
+        context: &RequestContext,
+        kind: command::Kind,
+    ) -> Result<Routed<reply::Kind>, Failure> {
+        let command = Command::of(&context.caller, kind);
+        let shard_id = self.check_command(&context.caller, &command)?;
+        let span = request_span(context.method, shard_id, &command);
+        let routed = self
+            .router
+            .command_inline(shard_id, command, context.deadline, !context.is_forwarded)
+            .instrument(span)
+            .await?;
+        Ok(Routed { value: reply_kind(routed.value.reply)?, leader_address: routed.leader_address })
+    }
+
+    /// Decides whether the caller may send a validated query, and runs it on one shard.
+    pub(crate) async fn query(
+        &self,
+        context: &RequestContext,
+        shard_id: u32,
+        kind: query::Kind,
+        consistency: i32,
+    ) -> Result<Routed<query_result::Kind>, Failure> {
+        let query = Query::of(&context.caller, kind, consistency);
+        self.rights().check(&context.caller, |check| needs::of_query(&query, check))?;
+        let routed = self.read(context, shard_id, &query).instrument(read_span(context.method, shard_id)).await?;
+        Ok(Routed { value: routed.value.kind.ok_or_else(mismatched_reply)?, leader_address: routed.leader_address })
+    }
+
+    /// Runs a query that was authorized. If the connection has no room for a large answer, drops it, and reads again when there is room.
+    pub(crate) async fn read(
+        &self,
+        context: &RequestContext,
+        shard_id: u32,
+        query: &Query,
+    ) -> Result<Routed<QueryResult>, Failure> {
+        let routed = self.router.query_inline(shard_id, query, context.deadline, !context.is_forwarded).await?;
+        match &context.origin {
+            Some(origin) if origin.lacks_room_for(|| routed.value.encoded_len()) => {
+                drop(routed);
+                self.read_with_room(context, origin, shard_id, query).await
+            }
+            _ => Ok(routed),
+        }
+    }
+
+    fn read_with_room<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        origin: &'a Origin,
+        shard_id: u32,
+        query: &'a Query,
+    ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
+        Box::pin(async move {
+            let aside = context.holds_permit.then(|| self.requests.step_aside());
+            let (_room, deadline) = if context.has_stated_deadline {
+                (origin.room_by(context.deadline).await?, context.deadline)
+            } else {
+                // The client has set no deadline, so the read may wait for room for as long as earlier answers are being sent. The default
+                // deadline begins only after that.
+                (origin.room().await, Instant::now() + self.deadlines.default)
+            };
+            drop(aside);
+            self.router.query(shard_id, query, deadline, !context.is_forwarded).await
+        })
+    }
+}
+
+/// Refuses an unknown value for the consistency.
+pub(crate) fn check_consistency(consistency: i32) -> Result<ReadConsistency, Failure> {
+    ReadConsistency::try_from(consistency)
+        .map_err(|_| Failure::invalid_field("consistency", format!("{consistency} is not a ReadConsistency")))
+}
+
+/// Returns the reply's contents. If the reply contains a failure, returns that as an error.
+pub(crate) fn reply_kind(reply: Reply) -> Result<reply::Kind, Failure> {
+    match reply.kind {
+        Some(reply::Kind::Failure(failure)) => Err(command_failure(failure)),
+        Some(kind) => Ok(kind),
+        None => Err(mismatched_reply()),
+    }
+}
+
+/// Converts an answer to the type that the request expects.
+///
+/// # Errors
+/// INTERNAL if the shard's answer has another type.
+pub(crate) fn fitting<T, R>(routed: Routed<T>, unwrap: impl FnOnce(T) -> Option<R>) -> Result<Routed<R>, Failure> {
+    let value = unwrap(routed.value).ok_or_else(mismatched_reply)?;
+    Ok(Routed { value, leader_address: routed.leader_address })
+}
+
+/// Returns the failure for a shard's reply that has the wrong type.
+pub(crate) fn mismatched_reply() -> Failure {
+    Failure::internal("the shard's reply does not fit the request")
+}
+
+/// Restores the failure that a shard stored as a command's reply.
+fn command_failure(failure: CommandFailure) -> Failure {
+    match Reason::parse(&failure.reason) {
+        Some(reason) => Failure {
+            reason,
+            message: failure.message,
+            metadata: failure.metadata.into_iter().collect(),
+            retry_after: None,
+        },
+        // A newer node has stored a reason that this version does not know. Only its message is usable.
+        None => Failure::internal(format!("{}: {}", failure.reason, failure.message)),
+    }
+}
+
+/// Creates the tracing span of a request. The default log filter disables it, so it costs almost no time.
+pub(crate) fn request_span(rpc: &'static str, shard_id: u32, command: &Command) -> Span {
+    let span = tracing::debug_span!("request", rpc, shard = shard_id, request_id = Empty);
+    if !span.is_disabled()
+        && let Some(id) = cirrus_kv::sessions::request_id(command)
+    {
+        span.record("request_id", tracing::field::display(id.to_text()));
+    }
+    span
+}
+
+/// Creates the tracing span of a read.
+pub(crate) fn read_span(rpc: &'static str, shard_id: u32) -> Span {
+    tracing::debug_span!("request", rpc, shard = shard_id)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    fn kept(reason: &str) -> Reply {
+        let metadata = [("line".to_owned(), "3".to_owned())].into();
+        let failure = CommandFailure { reason: reason.to_owned(), message: "went wrong".to_owned(), metadata };
+        Reply { kind: Some(reply::Kind::Failure(failure)) }
+    }
+
+    #[test]
+    fn a_kept_failure_reaches_the_client_as_it_was() {
+        let failure = reply_kind(kept("PROCEDURE_FAILED")).unwrap_err();
+        assert_eq!(failure.reason, Reason::ProcedureFailed);
+        assert_eq!(failure.message, "went wrong");
+        assert_eq!(failure.metadata["line"], "3");
+    }
+
+    #[test]
+    fn a_reason_of_a_newer_version_keeps_its_message() {
+        let failure = reply_kind(kept("FROM_THE_FUTURE")).unwrap_err();
+        assert_eq!(failure.reason, Reason::Internal);
+        assert!(failure.message.contains("FROM_THE_FUTURE: went wrong"));
+    }
+
+    #[test]
+    fn an_empty_reply_is_the_nodes_fault() {
+        assert_eq!(reply_kind(Reply { kind: None }).unwrap_err().reason, Reason::Internal);
+    }
+
+    #[test]
+    fn only_known_consistencies_pass() {
+        for consistency in 0..=3 {
+            assert!(check_consistency(consistency).is_ok());
+        }
+        assert_eq!(check_consistency(4).unwrap_err().metadata["field"], "consistency");
+    }
+}

@@ -1,0 +1,237 @@
+//! `Changes.Follow` and `KeyValue.Watch`: streams of changes. A watcher is a client that reads one of them.
+//!
+//! Opening a stream counts as a request. After that, it pays for its processor time, and for large messages by their size.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_auth::{Action, Resource, needs};
+use cirrus_control_plane::ClusterView;
+use cirrus_evaluator::Evaluators;
+use cirrus_history::{ChangeFeed, Subscription};
+use cirrus_limiter::Permit;
+use cirrus_platform::threads;
+use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::v1::follow_request::Start;
+use cirrus_proto::v1::{ChangedKey, FollowRequest, FollowResponse, SqlDatabase, WatchRequest, WatchResponse};
+use cirrus_proto::{Failure, Reason, routing};
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use prost::Message as _;
+use tokio::time::Instant;
+
+use super::{Messages, Stopping};
+use crate::authorization::Authorizer;
+use crate::context::RequestContext;
+use crate::metering::Meter;
+
+/// If the next message is this late, the last position is sent again, so that the client knows that the stream is alive.
+const LATE_AFTER: Duration = Duration::from_millis(500);
+/// How long a stream waits for its user's debt before it asks again.
+const DEBT_WAIT_MAX: Duration = Duration::from_millis(1500);
+/// A stream counts as another request after this much processor time, and waits as a request would.
+const CPU_PER_REQUEST: Duration = Duration::from_millis(20);
+
+/// Opens the streams of watchers.
+pub(crate) struct Watchers {
+    cluster: Arc<ClusterView>,
+    feed: Arc<ChangeFeed>,
+    evaluators: Arc<Evaluators>,
+    authorizer: Authorizer,
+    opening_timeout: Duration,
+    stopping: Stopping,
+}
+
+/// The state of an open stream.
+struct Open {
+    /// Each comes with the time after which the next one is due.
+    messages: Messages<(FollowResponse, Duration)>,
+    due_after: Duration,
+    watched: Watched,
+    meter: Meter,
+    position: String,
+    stopping: Stopping,
+    _permit: Permit,
+}
+
+/// Reads a subscription, at its watcher's cost.
+struct Reader {
+    subscription: Subscription,
+    meter: Meter,
+    uncounted_cpu: Duration,
+}
+
+impl Reader {
+    async fn next(&mut self) -> Result<Option<FollowResponse>, Failure> {
+        let read_time = self.subscription.take_read_time();
+        self.meter.charge_time(read_time);
+        self.uncounted_cpu += read_time;
+        while self.uncounted_cpu >= CPU_PER_REQUEST {
+            match Box::pin(self.meter.enter(Instant::now() + DEBT_WAIT_MAX)).await {
+                Ok(_) => self.uncounted_cpu = Duration::ZERO,
+                Err(failure) => tokio::time::sleep(failure.retry_after.ok_or(failure)?).await,
+            }
+        }
+        let mut next = pin!(self.meter.measure_future(self.subscription.next()));
+        poll_fn(|context| {
+            let before = threads::cpu_time();
+            let polled = next.as_mut().poll(context);
+            self.uncounted_cpu += threads::cpu_time().saturating_sub(before);
+            polled
+        })
+        .await
+    }
+}
+
+/// Reads a subscription at a meter's cost. Each message comes with the time after which the next one is due.
+pub(crate) fn metered(subscription: Subscription, meter: Meter) -> Messages<(FollowResponse, Duration)> {
+    let reader = Reader { subscription, meter, uncounted_cpu: Duration::ZERO };
+    let next = |mut reader: Reader| async move {
+        Ok(reader.next().await?.map(|message| ((message, reader.subscription.progress_interval()), reader)))
+    };
+    stream::try_unfold(reader, next).boxed()
+}
+
+/// What a caller watches.
+struct Watched {
+    authorizer: Authorizer,
+    caller: Caller,
+    prefix: Bytes,
+    user: Bytes,
+    database: Option<SqlDatabase>,
+}
+
+impl Watched {
+    fn resource(&self) -> Resource<'_> {
+        if let Some(database) = &self.database {
+            Resource::Database(&database.user, &database.dbname)
+        } else if self.prefix.is_empty() && !self.user.is_empty() {
+            Resource::User(&self.user)
+        } else {
+            Resource::Prefix(&self.prefix)
+        }
+    }
+
+    /// Returns the watched user, unless the caller may read everybody's data. A right to one name is none to its former holder's history.
+    fn holder_of(&self) -> Option<&[u8]> {
+        let policy = self.authorizer.rights().policy();
+        self.resource().user().filter(|_| !policy.decide(&self.caller, Action::Read, &Resource::Prefix(b"")).allowed)
+    }
+
+    /// Leaves out what the caller may not read. Fails if it has lost its right to the whole stream.
+    fn allowed_part(&self, mut message: FollowResponse) -> Result<FollowResponse, Failure> {
+        let (rights, policy) = (self.authorizer.rights(), self.authorizer.rights().policy());
+        rights.check_quietly(&policy, &self.caller, |check| check(Action::Read, self.resource()))?;
+        let may_read = |resource: Resource<'_>| policy.decide(&self.caller, Action::Read, &resource).allowed;
+        message.changes.retain_mut(|change| {
+            change.keys.retain(|key| key.pair.as_ref().is_some_and(|pair| may_read(Resource::Key(&pair.key))));
+            change.databases.retain(|changed| needs::database(changed.database.as_ref()).is_ok_and(may_read));
+            // The command may have begun with somebody else's key.
+            let routing_key = &change.routing_key;
+            let is_shown =
+                |key: &ChangedKey| key.pair.as_ref().is_some_and(|pair| routing::routing_key(&pair.key) == routing_key);
+            if !may_read(Resource::User(routing_key)) && !change.keys.iter().any(is_shown) {
+                change.routing_key.clear();
+            }
+            change.keys.len() + change.databases.len() > 0
+        });
+        Ok(message)
+    }
+}
+
+impl Watchers {
+    pub(crate) fn new(
+        cluster: &Arc<ClusterView>,
+        feed: &Arc<ChangeFeed>,
+        evaluators: &Arc<Evaluators>,
+        authorizer: Authorizer,
+        opening_timeout: Duration,
+        stopping: Stopping,
+    ) -> Watchers {
+        Watchers {
+            cluster: cluster.clone(),
+            feed: feed.clone(),
+            evaluators: evaluators.clone(),
+            authorizer,
+            opening_timeout,
+            stopping,
+        }
+    }
+
+    /// Opens a stream with the changes of a prefix.
+    pub(crate) async fn watch(
+        &self,
+        context: &RequestContext,
+        permit: Permit,
+        request: WatchRequest,
+    ) -> Result<Messages<WatchResponse>, Failure> {
+        let WatchRequest { prefix, position, batch_size } = request;
+        let request =
+            FollowRequest { start: Some(Start::Position(position)), prefix, batch_size, ..Default::default() };
+        let messages = self.follow(context, permit, request, false).await?;
+        Ok(messages.map_ok(|FollowResponse { changes, position, .. }| WatchResponse { changes, position }).boxed())
+    }
+
+    /// Opens a stream of changes. Without `has_databases`, it has only those of keys.
+    pub(crate) async fn follow(
+        &self,
+        context: &RequestContext,
+        _permit: Permit,
+        mut request: FollowRequest,
+        has_databases: bool,
+    ) -> Result<Messages<FollowResponse>, Failure> {
+        // These stay for as long as the stream does, and would keep the whole request in memory.
+        let names = [&mut request.prefix, &mut request.user].into_iter();
+        for name in names.chain(request.database.as_mut().map(|database| &mut database.user)) {
+            *name = Bytes::copy_from_slice(name);
+        }
+        let (authorizer, caller) = (self.authorizer.clone(), context.caller.clone());
+        let FollowRequest { prefix, user, database, .. } = request.clone();
+        let watched = Watched { authorizer, caller, prefix, user, database };
+        self.authorizer.check_with_latest(&watched.caller, Action::Read, watched.resource()).await?;
+        self.cluster.check_speaks_for_cluster()?;
+        let meter = Meter::new(&self.evaluators, &watched.caller, watched.resource().user().unwrap_or_default());
+        drop(meter.enter(context.deadline).await?);
+        let answers = context.origin.as_ref().map(|origin| origin.answers.clone());
+        let tenant = context.tenant.id();
+        let has_room = Box::new(move || answers.as_ref().is_none_or(|answers| answers.has_room_for_change(tenant)));
+        let opening = meter.measure_future(self.feed.follow(request, has_databases, watched.holder_of(), has_room));
+        let opening = tokio::time::timeout(self.opening_timeout, opening);
+        let late = |_| Failure::new(Reason::DeadlineExceeded, "the stream's beginning was not found in time");
+        let subscription = opening.await.map_err(late)??;
+        let due_after = subscription.progress_interval();
+        let messages = metered(subscription, meter.clone());
+        let open = Open {
+            messages,
+            due_after,
+            watched,
+            meter,
+            position: String::new(),
+            stopping: self.stopping.clone(),
+            _permit,
+        };
+        Ok(stream::try_unfold(open, next).boxed())
+    }
+}
+
+async fn next(mut open: Open) -> Result<Option<(FollowResponse, Open)>, Failure> {
+    let message = tokio::select! {
+        biased;
+        failure = open.stopping.wait() => return Err(failure),
+        message = open.messages.try_next() => message?.map(|(message, due_after)| {
+            open.due_after = due_after;
+            message
+        }),
+        () = tokio::time::sleep(open.due_after + LATE_AFTER) => {
+            Some(FollowResponse { position: open.position.clone(), ..Default::default() })
+        }
+    };
+    let message = message.map(|message| open.watched.allowed_part(message)).transpose()?;
+    Ok(message.map(|message| {
+        open.meter.charge_answer(message.encoded_len());
+        open.position.clone_from(&message.position);
+        (message, open)
+    }))
+}

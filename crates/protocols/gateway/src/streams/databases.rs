@@ -1,0 +1,356 @@
+//! `Sql.Export` and `Sql.QueryStream`: stream messages to a client no faster than it reads them. The messages come from a blocking thread
+//! or from the shard's leader.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use cirrus_auth::needs::{self, Check};
+use cirrus_auth::{Action, Resource};
+use cirrus_control_plane::{Databases, Route};
+use cirrus_evaluator::{Evaluators, KillOnDrop, export_database};
+use cirrus_limiter::Permit;
+use cirrus_platform::threads;
+use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::limits::{Limits, SqlLimits};
+use cirrus_proto::v1::{
+    SqlDatabase, SqlExportRequest, SqlExportResponse, SqlQueryStreamRequest, SqlQueryStreamResponse,
+};
+use cirrus_proto::{Failure, Reason};
+use cirrus_replication::{Recipient, Shard};
+use futures::{StreamExt as _, TryStreamExt as _};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
+
+use super::{Messages, messages_of};
+use crate::context::RequestContext;
+use crate::forwarder::{BrokenStream, Forwarder, Opening, PeerMessages};
+use crate::metering::Meter;
+use crate::shards::{Shards, check_consistency};
+
+/// Minimum size of the contents of an export's message, in bytes. Only the last message may be smaller.
+const CHUNK_BYTES: usize = 256 * 1024;
+/// Maximum number of messages that wait for the client.
+const MESSAGES_AHEAD: usize = 2;
+
+/// The sending side of a client's stream.
+pub(crate) struct StreamSender<T> {
+    /// The name of the streamed data in messages to clients, for example "export".
+    what: &'static str,
+    messages: mpsc::Sender<Result<T, Failure>>,
+    deadline: Instant,
+    /// Maximum time that the client may take to read the next message.
+    idle: Duration,
+    runtime: Handle,
+    ended: Result<(), Failure>,
+    /// Set once the client has left.
+    killed: Arc<AtomicBool>,
+    _permit: Permit,
+}
+
+impl<T: Send + 'static> StreamSender<T> {
+    fn new(what: &'static str, deadline: Instant, idle: Duration, permit: Permit) -> (Self, Messages<T>) {
+        let (messages, stream) = mpsc::channel(MESSAGES_AHEAD);
+        let runtime = Handle::current();
+        let guard = KillOnDrop::default();
+        let killed = guard.flag();
+        let sender = StreamSender { what, messages, deadline, idle, runtime, ended: Ok(()), killed, _permit: permit };
+
+        // The stream owns the guard, since a statement that yields no rows never notices that the channel has closed.
+        let stream = messages_of(stream).inspect(move |_| {
+            let _owned = &guard;
+        });
+        (sender, stream.boxed())
+    }
+
+    fn late(&self) -> Failure {
+        Failure::new(Reason::DeadlineExceeded, format!("the {} did not end before its deadline", self.what))
+    }
+
+    /// Returns the failure for a client that did not read a message in time.
+    fn not_taken(&self) -> Failure {
+        if Instant::now() >= self.deadline {
+            return self.late();
+        }
+        let limit_ms = self.idle.as_millis();
+        let problem = format!("the client took nothing of the {} for more than {limit_ms} ms", self.what);
+        Failure::new(Reason::StreamIdle, problem).with("limit", limit_ms)
+    }
+
+    /// Returns the time by which the client must read the next message.
+    fn taken_by(&self) -> tokio::time::Instant {
+        self.deadline.min(Instant::now() + self.idle)
+    }
+
+    /// Sends a message, after waiting for room. Returns `Break` if the client has left, or has read nothing for too long.
+    fn send(&mut self, message: T) -> ControlFlow<()> {
+        match self.runtime.block_on(timeout_at(self.taken_by(), self.messages.send(Ok(message)))) {
+            Ok(Ok(())) => ControlFlow::Continue(()),
+            Ok(Err(_)) => ControlFlow::Break(()),
+            Err(_) => {
+                self.ended = Err(self.not_taken());
+                ControlFlow::Break(())
+            }
+        }
+    }
+
+    /// Ends the stream. A stream without an error counts as complete, so an incomplete one must end with an error.
+    fn end(self, outcome: Result<(), Failure>) {
+        if let Err(failure) = self.ended.and(outcome) {
+            // Send the failure in a separate task. If the client does not read it, only this small message stays in memory, not the
+            // snapshot of the shard's state.
+            let messages = self.messages;
+            self.runtime.spawn(async move { messages.send(Err(failure)).await });
+        }
+    }
+
+    /// Passes on the messages of the shard's leader, until the client leaves.
+    async fn relay(self, mut from: PeerMessages<T>) {
+        loop {
+            let next = tokio::select! {
+                biased;
+                () = self.messages.closed() => return,
+                next = timeout_at(self.deadline, from.try_next()) => next,
+            };
+            let message = match next {
+                Ok(Ok(Some(message))) => Ok(message),
+                Ok(Ok(None)) => return,
+                Ok(Err(stream)) => Err(broken(self.what, stream)),
+                Err(_) => Err(self.late()),
+            };
+            let ends = message.is_err();
+            let sent = timeout_at(self.taken_by(), self.messages.send(message)).await;
+            match sent {
+                Ok(Ok(())) if !ends => {}
+                Ok(_) => return,
+                Err(_) => {
+                    let failure = self.not_taken();
+                    // Dropping the leader's stream cancels it.
+                    drop(from);
+                    self.end(Err(failure));
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// A request that is answered by a stream. The messages come from this node's replica if its data is recent enough, and otherwise from the
+/// shard's leader.
+pub(crate) trait Streamed: Send + Sized + 'static {
+    /// The stream's messages.
+    type Message: Send + 'static;
+
+    /// The name of the streamed data in messages to clients, for example "export".
+    const WHAT: &'static str;
+    /// Whether SQLite runs. If not, the request also works in quarantine.
+    const RUNS_SQL: bool;
+
+    /// Names the rights that the caller needs.
+    fn needs(database: Resource<'_>, check: Check<'_>) -> Result<(), Failure>;
+
+    /// Returns the request's database.
+    fn database(&self) -> Option<&SqlDatabase>;
+
+    /// Returns the request's consistency as an unchecked number.
+    fn consistency(&self) -> i32;
+
+    /// Checks the fields that only this kind of request has.
+    fn check(&self, limits: &Limits) -> Result<(), Failure>;
+
+    /// Produces the messages. This blocks the thread.
+    fn produce(
+        self,
+        evaluators: &Evaluators,
+        limits: &SqlLimits,
+        shard: &Shard,
+        sender: &mut StreamSender<Self::Message>,
+    ) -> Result<(), Failure>;
+
+    /// Requests the stream from the shard's leader.
+    fn forward(
+        self,
+        forwarder: &dyn Forwarder,
+        to: &Recipient,
+        caller: &Caller,
+        timeout: Duration,
+    ) -> Opening<Self::Message>;
+}
+
+/// Starts exports and queries with streamed results.
+pub(crate) struct DatabaseStreams {
+    shards: Arc<Shards>,
+    databases: Arc<Databases>,
+    limits: SqlLimits,
+    forwarder: Arc<dyn Forwarder>,
+    idle: Duration,
+}
+
+impl DatabaseStreams {
+    /// `idle` is the longest time for which a client may stop reading.
+    pub(crate) fn new(
+        shards: &Arc<Shards>,
+        databases: &Arc<Databases>,
+        limits: SqlLimits,
+        forwarder: Arc<dyn Forwarder>,
+        idle: Duration,
+    ) -> Self {
+        DatabaseStreams { shards: shards.clone(), databases: databases.clone(), limits, forwarder, idle }
+    }
+
+    /// Starts a stream. Errors that occur before its first message are returned immediately.
+    pub(crate) async fn start<R: Streamed>(
+        &self,
+        context: &RequestContext,
+        permit: Permit,
+        request: R,
+    ) -> Result<Messages<R::Message>, Failure> {
+        // As long as the stream is open, it keeps a snapshot of the shard's state. So it ends at the maximum deadline at the latest.
+        let (caller, deadline) = (&context.caller, context.long_deadline(&self.shards.deadlines()));
+        let consistency = check_consistency(request.consistency())?;
+        request.check(&self.shards.limits())?;
+        let (rights, resource) = (self.shards.rights(), needs::database(request.database())?);
+        rights.check(caller, |check| R::needs(resource, check))?;
+        let user = resource.user().unwrap_or_default();
+        let readable = self.databases.readable(user, consistency, deadline, !context.is_forwarded).await?;
+        let (mut sender, stream) = StreamSender::new(R::WHAT, deadline, self.idle, permit);
+        match readable {
+            Route::Here(shard) => {
+                let policy = rights.for_read(&shard, consistency, deadline).await?;
+                rights.check_quietly(&policy, caller, |check| R::needs(resource, check))?;
+                let (evaluators, limits) = (self.shards.evaluators().clone(), self.limits);
+                let meter = Meter::new(&evaluators, caller, user);
+                let running = meter.enter(deadline).await?;
+                threads::spawn_blocking(move || {
+                    let produce = || request.produce(&evaluators, &limits, &shard, &mut sender);
+                    let outcome = if R::RUNS_SQL { meter.run_sql(produce) } else { meter.measure(produce) };
+                    sender.end(outcome);
+                    drop(running);
+                });
+            }
+            Route::Leader(leader) => {
+                let opening = request.forward(
+                    &*self.forwarder,
+                    &leader,
+                    caller,
+                    deadline.saturating_duration_since(Instant::now()),
+                );
+                let relayed = timeout_at(deadline, opening).await.map_err(|_| sender.late())?;
+                tokio::spawn(sender.relay(relayed.map_err(|stream| broken(R::WHAT, stream))?));
+            }
+        }
+        Ok(stream)
+    }
+}
+
+/// Returns the failure for a broken stream. A read changes nothing, so the client may start again.
+fn broken(what: &str, BrokenStream { failure, message }: BrokenStream) -> Failure {
+    failure.unwrap_or_else(|| {
+        Failure::new(
+            Reason::NoLeader,
+            format!("the connection to the shard's leader broke during the {what}: {message}"),
+        )
+    })
+}
+
+impl Streamed for SqlExportRequest {
+    type Message = SqlExportResponse;
+
+    const WHAT: &'static str = "export";
+    const RUNS_SQL: bool = false;
+
+    fn needs(database: Resource<'_>, check: Check<'_>) -> Result<(), Failure> {
+        check(Action::Read, database)
+    }
+
+    fn database(&self) -> Option<&SqlDatabase> {
+        self.database.as_ref()
+    }
+
+    fn consistency(&self) -> i32 {
+        self.consistency
+    }
+
+    fn check(&self, _: &Limits) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    fn produce(
+        self,
+        _: &Evaluators,
+        limits: &SqlLimits,
+        shard: &Shard,
+        sender: &mut StreamSender<Self::Message>,
+    ) -> Result<(), Failure> {
+        let mut chunk = BytesMut::new();
+        export_database(shard, cirrus_kv::named_database(self.database.as_ref())?, limits, &mut |page| {
+            chunk.extend_from_slice(page);
+            if chunk.len() < CHUNK_BYTES {
+                return ControlFlow::Continue(());
+            }
+            sender.send(SqlExportResponse { chunk: chunk.split().freeze() })
+        })?;
+        if !chunk.is_empty() {
+            // If this fails, the sender reports the error to the client when it ends.
+            let _ = sender.send(SqlExportResponse { chunk: chunk.freeze() });
+        }
+        Ok(())
+    }
+
+    fn forward(
+        self,
+        forwarder: &dyn Forwarder,
+        to: &Recipient,
+        caller: &Caller,
+        timeout: Duration,
+    ) -> Opening<Self::Message> {
+        forwarder.export(to, caller, self, timeout)
+    }
+}
+
+impl Streamed for SqlQueryStreamRequest {
+    type Message = SqlQueryStreamResponse;
+
+    const WHAT: &'static str = "query";
+    const RUNS_SQL: bool = true;
+
+    fn needs(database: Resource<'_>, check: Check<'_>) -> Result<(), Failure> {
+        needs::of_sql_query(database, check)
+    }
+
+    fn database(&self) -> Option<&SqlDatabase> {
+        self.database.as_ref()
+    }
+
+    fn consistency(&self) -> i32 {
+        self.consistency
+    }
+
+    fn check(&self, limits: &Limits) -> Result<(), Failure> {
+        cirrus_kv::statements(&self.statements, limits).map(drop)
+    }
+
+    fn produce(
+        self,
+        evaluators: &Evaluators,
+        _: &SqlLimits,
+        shard: &Shard,
+        sender: &mut StreamSender<Self::Message>,
+    ) -> Result<(), Failure> {
+        let killed = Arc::clone(&sender.killed);
+        evaluators.stream_query(shard, &self, &killed, &mut |message| sender.send(message))
+    }
+
+    fn forward(
+        self,
+        forwarder: &dyn Forwarder,
+        to: &Recipient,
+        caller: &Caller,
+        timeout: Duration,
+    ) -> Opening<Self::Message> {
+        forwarder.query_stream(to, caller, self, timeout)
+    }
+}

@@ -1,0 +1,82 @@
+//! `Sql.Import`: receives a file of limited size, and stores it as a database.
+
+use std::sync::Arc;
+
+use cirrus_auth::{Action, needs};
+use cirrus_control_plane::Databases;
+use cirrus_evaluator::databases::database_id;
+use cirrus_limiter::Limiter;
+use cirrus_platform::threads;
+use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::v1::{SqlImportRequest, SqlImportResponse};
+use cirrus_proto::{Failure, Reason};
+use futures::TryStreamExt as _;
+use tokio::time::{Instant, timeout_at};
+
+use super::Messages;
+use crate::context::RequestContext;
+use crate::memory::bodies::time_allowed;
+use crate::metering::Meter;
+use crate::shards::Shards;
+
+pub(crate) async fn run(
+    shards: &Shards,
+    databases: &Arc<Databases>,
+    imports: &Limiter,
+    limits: SqlLimits,
+    context: &RequestContext,
+    mut messages: Messages<SqlImportRequest>,
+) -> Result<SqlImportResponse, Failure> {
+    let deadline = context.long_deadline(&shards.deadlines());
+    let first = next(&mut messages, deadline.min(context.started + time_allowed(0)), 0).await?.unwrap_or_default();
+    let SqlImportRequest { database, chunk, migration } = first;
+    let database = database.ok_or_else(|| Failure::invalid_field("database", "must be set in the first message"))?;
+    shards.rights().check(&context.caller, |check| {
+        let resource = needs::database(Some(&database))?;
+        check(Action::Write, resource)?;
+        check(Action::Ddl, resource)
+    })?;
+    database_id(&database).check(&limits)?;
+    // A user who is above its quota, or in debt, must not make the node receive and convert a file. The first stored part will count.
+    let meter = Meter::new(shards.evaluators(), &context.caller, &database.user);
+    meter.enter(deadline).await?.refund();
+    let (permit, began) = (imports.try_acquire(context.tenant)?, Instant::now());
+    let (mut file, mut chunk) = (Vec::new(), chunk);
+    loop {
+        let bytes = file.len() + chunk.len();
+        if bytes > limits.database_bytes {
+            return Err(Failure::too_large(Reason::DatabaseTooLarge, "file", bytes, limits.database_bytes));
+        }
+        file.extend_from_slice(&chunk);
+        chunk = match next(&mut messages, deadline.min(began + time_allowed(bytes)), bytes).await? {
+            None => break,
+            Some(SqlImportRequest { database: None, chunk, .. }) => chunk,
+            Some(_) => return Err(Failure::invalid_field("database", "belongs in the first message only")),
+        };
+    }
+    // If the client disconnects, this future is dropped. A separate task therefore stores the database, so that it is stored completely or
+    // not at all.
+    let (databases, caller) = (Arc::clone(databases), context.caller.clone());
+    let failed = |error| Failure::internal(format!("an import: {error}"));
+    let storing = tokio::spawn(async move {
+        let _permit = permit;
+        let prepared =
+            threads::spawn_blocking(move || meter.run_sql(|| cirrus_sql::Import::prepare(&file, &limits))).await;
+        databases.import_database(&caller, database, prepared.map_err(Failure::internal)??, migration, deadline).await
+    });
+    Ok(SqlImportResponse { size_bytes: storing.await.map_err(failed)?? })
+}
+
+async fn next(
+    messages: &mut Messages<SqlImportRequest>,
+    deadline: Instant,
+    bytes: usize,
+) -> Result<Option<SqlImportRequest>, Failure> {
+    let late = |_| {
+        Failure::new(
+            Reason::DeadlineExceeded,
+            format!("the file did not arrive before the deadline, only {bytes} bytes of it"),
+        )
+    };
+    timeout_at(deadline, messages.try_next()).await.map_err(late)?
+}

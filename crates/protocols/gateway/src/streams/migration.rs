@@ -1,0 +1,45 @@
+//! `Sql.MigrateDatabases`: upgrades a dbname's databases, and reports progress to a client.
+
+use std::sync::Arc;
+
+use cirrus_control_plane::{Definitions, MigrationProgress};
+use cirrus_limiter::Permit;
+use cirrus_proto::Failure;
+use cirrus_proto::v1::{SqlMigrateDatabasesRequest, SqlMigrateDatabasesResponse};
+use futures::FutureExt as _;
+use tokio::sync::mpsc;
+
+use super::{Messages, messages_of};
+
+const RATE_DEFAULT: u32 = 100;
+const RATE_MAX: u32 = 10_000;
+
+pub(crate) fn start(
+    definitions: &Arc<Definitions>,
+    permit: Permit,
+    SqlMigrateDatabasesRequest { dbname, databases_per_second }: SqlMigrateDatabasesRequest,
+) -> Result<Messages<SqlMigrateDatabasesResponse>, Failure> {
+    let rate = match databases_per_second {
+        0 => Ok(RATE_DEFAULT),
+        rate if rate <= RATE_MAX => Ok(rate),
+        rate => Err(Failure::invalid_field("databases_per_second", format!("{rate} is above the limit of {RATE_MAX}"))),
+    }?;
+    let (messages, stream) = mpsc::channel(1);
+    let definitions = Arc::clone(definitions);
+    tokio::spawn(async move {
+        let _permit = permit;
+        let progress = |made| {
+            let messages = messages.clone();
+            async move { messages.send(Ok(message(made, false))).await.is_ok() }.boxed()
+        };
+        let last = definitions.migrate_databases(&dbname, rate, progress).await.map(|made| message(made, true));
+        // If this fails, the client has left and needs no answer.
+        let _ = messages.send(last).await;
+    });
+    Ok(messages_of(stream))
+}
+
+fn message(made: MigrationProgress, done: bool) -> SqlMigrateDatabasesResponse {
+    let MigrationProgress { examined, upgraded, failed } = made;
+    SqlMigrateDatabasesResponse { examined, upgraded, failed, done }
+}

@@ -1,0 +1,186 @@
+//! Serves one connection, a command at a time.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use cirrus_gateway::{Session, Transport};
+use cirrus_platform::Stream;
+use cirrus_proto::internal::v1::{ChangeItem, ItemMode, ItemOutcome, ItemStatus};
+use cirrus_proto::{Failure, Reason};
+use futures::future::join_all;
+
+use crate::reply;
+use crate::request::{self, Request, Style};
+use crate::service::Service;
+use crate::socket::{End, Socket};
+use crate::statistics::VERSION;
+use crate::store::Store;
+
+/// Number of a get's keys that are read at once.
+const READS_AT_ONCE: usize = 8;
+
+struct Connection<'s> {
+    service: &'s Service,
+    socket: Socket<'s>,
+    /// Whether the current command has `noreply`.
+    is_silent: bool,
+}
+
+/// Serves a connection until it ends.
+pub async fn serve(service: &Service, stream: Box<dyn Stream>, transport: &dyn Transport) {
+    service.statistics.opened.fetch_add(1, Relaxed);
+    let mut connection = Connection { service, socket: Socket::new(service, stream), is_silent: false };
+    if let Err(End::With(line)) = connection.run(transport).await {
+        connection.socket.push(line);
+    }
+    // If this fails, the client has left.
+    let _ = connection.socket.flush().await;
+    service.statistics.closed.fetch_add(1, Relaxed);
+}
+
+impl<'s> Connection<'s> {
+    async fn run(&mut self, transport: &dyn Transport) -> Result<(), End> {
+        let store = self.authenticate(transport).await?;
+        loop {
+            // Commands that are answered at once never wait.
+            tokio::task::consume_budget().await;
+            let (line, value) = self.read().await?;
+            let request = value.map(|value| request::parse(&line, value));
+            // The frontend checks and counts the commands that reach items.
+            if !matches!(request, Ok(Ok(Request::Get { .. } | Request::Item(..) | Request::Quit))) {
+                store.admit().await?;
+            }
+            match request {
+                Ok(Ok(request)) => self.answer(&store, request).await?,
+                Ok(Err(error)) => self.refuse(error.to_owned())?,
+                Err(failure) => self.fail(&failure)?,
+            }
+            self.socket.flush_if_full().await?;
+        }
+    }
+
+    async fn read(&mut self) -> Result<(Vec<u8>, Result<Bytes, Failure>), End> {
+        let line = self.socket.line().await?;
+        self.is_silent = request::is_silent(&line);
+        let value = match request::value_bytes(&line).map_err(|error| End::With(error.to_owned()))? {
+            Some(bytes) => {
+                self.service.statistics.sets.fetch_add(1, Relaxed);
+                self.socket.value(bytes).await?
+            }
+            None => Ok(Bytes::new()),
+        };
+        Ok((line, value))
+    }
+
+    async fn authenticate(&mut self, transport: &dyn Transport) -> Result<Store<'s>, End> {
+        let session = self.log_in(transport).await?;
+        self.socket.tenant = Some(session.client().tenant());
+        Ok(Store::new(self.service, session))
+    }
+
+    /// As in memcached, a client that must log in sends its credentials as the value of a `set`.
+    async fn log_in(&mut self, transport: &dyn Transport) -> Result<Session, End> {
+        let sessions = &self.service.sessions;
+        // A hopeless attempt would put a refusal into the audit log for each client that has a secret.
+        if !sessions.needs_secret(transport) {
+            match sessions.log_in(transport, None).await {
+                Err(failure) if failure.reason == Reason::Unauthenticated => {}
+                outcome => return Ok(outcome?),
+            }
+        }
+
+        let (line, value) = self.read().await?;
+        if !line.starts_with(b"set ") {
+            // This client really tries without a secret. It gets the refusal, and so does the audit log.
+            sessions.log_in(transport, None).await?;
+            return Err(End::Closed);
+        }
+
+        let secret = value?;
+        let mut words = secret.splitn(2, |byte| *byte == b' ');
+        let account = words.next().unwrap_or_default();
+        let password = words.next().unwrap_or_default();
+        let session = sessions.log_in(transport, Some([account, password])).await?;
+        self.reply("STORED");
+        Ok(session)
+    }
+
+    async fn answer(&mut self, store: &Store<'_>, request: Request<'_>) -> Result<(), End> {
+        match request {
+            Request::Get { keys, with_cas, exptime } => self.get(store, keys, with_cas, exptime).await?,
+            Request::Item(item, style) => match (item.mode(), store.run(*item).await) {
+                (mode, Ok(outcome)) => {
+                    if mode == ItemMode::Touch && matches!(style, Style::Meta { .. }) {
+                        self.count_hit(&outcome);
+                    }
+                    reply::of_item(mode, &style, &outcome, self.service.frontend.now_ms())
+                        .inspect(|reply| self.reply(reply));
+                }
+                (_, Err(failure)) => self.fail(&failure)?,
+            },
+            Request::Flush => match store.flush().await {
+                Ok(()) => self.reply("OK"),
+                Err(failure) => self.fail(&failure)?,
+            },
+            Request::Stats => self.reply(self.service.statistics.report(self.service.frontend.now_ms())),
+            Request::Version => self.reply(format!("VERSION {VERSION}")),
+            Request::Verbosity => self.reply("OK"),
+            Request::NoOperation => self.reply("MN"),
+            Request::Quit => return Err(End::Closed),
+        }
+        Ok(())
+    }
+
+    async fn get(&mut self, store: &Store<'_>, keys: &[u8], with_cas: bool, exptime: Option<i64>) -> Result<(), End> {
+        let item = ChangeItem { mode: ItemMode::Touch.into(), exptime, returns_value: true, ..Default::default() };
+        let mut keys: Box<dyn Iterator<Item = &[u8]> + Send> = Box::new(request::words(keys));
+        loop {
+            let some: Vec<Bytes> = keys.by_ref().take(READS_AT_ONCE).map(Bytes::copy_from_slice).collect();
+            if some.is_empty() {
+                self.reply("END");
+                return Ok(());
+            }
+            let outcomes =
+                join_all(some.iter().map(|key| store.run(ChangeItem { key: key.clone(), ..item.clone() }))).await;
+            for (key, outcome) in some.iter().zip(outcomes) {
+                match outcome {
+                    Ok(found) if self.count_hit(&found) => self.reply(reply::of_hit(key, &found, with_cas)),
+                    Ok(_) => {}
+                    // An outage must not look like a missing key.
+                    Err(failure) => return self.fail(&failure),
+                }
+            }
+            self.socket.flush_if_full().await?;
+        }
+    }
+
+    /// Counts a read, and returns whether it has found its item.
+    fn count_hit(&self, outcome: &ItemOutcome) -> bool {
+        let (is_hit, statistics) = (outcome.status() == ItemStatus::Done, &self.service.statistics);
+        if is_hit { &statistics.hits } else { &statistics.misses }.fetch_add(1, Relaxed);
+        is_hit
+    }
+
+    fn reply(&mut self, reply: impl AsRef<[u8]>) {
+        if !self.is_silent {
+            self.socket.push(reply);
+        }
+    }
+
+    fn fail(&mut self, failure: &Failure) -> Result<(), End> {
+        match failure.reason {
+            Reason::OutcomeUnknown => Err(End::Closed),
+            Reason::Unauthenticated => Err(failure.clone().into()),
+            _ => self.refuse(reply::of_failure(failure)),
+        }
+    }
+
+    /// A client that expects no reply would take the error for that of its next command, and stay out of step.
+    fn refuse(&mut self, error: String) -> Result<(), End> {
+        if self.is_silent {
+            return Err(End::With(error));
+        }
+        self.socket.push(error);
+        Ok(())
+    }
+}

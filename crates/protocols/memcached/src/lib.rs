@@ -1,0 +1,26 @@
+//! memcached's text and meta protocols, as a codec on the frontend
+//! ([decision 81](../../../../docs/decisions/0081-memcached-items-are-keys.md)).
+//!
+//! ```text
+//! socket: a line ─► request: what it asks ─► connection ─► store: the frontend, with retries ─► reply ─► socket
+//! ```
+//!
+//! Invariants:
+//! - A connection's commands take effect in their order, and at most once. If an outcome stays unknown, the connection is closed.
+//! - The bytes of a value are never read as commands: if its length is in doubt, the connection is closed.
+//! - Beyond a small buffer, whatever a connection holds while it waits for its client counts towards a limit, and towards a share of it.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+// The future of a connection contains those of the frontend.
+#![recursion_limit = "256"]
+
+mod connection;
+mod reply;
+mod request;
+mod service;
+mod socket;
+mod statistics;
+mod store;
+
+pub use connection::serve;
+pub use request::fuzz_line;
+pub use service::{Service, Settings};

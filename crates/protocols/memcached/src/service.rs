@@ -1,0 +1,45 @@
+//! What a node's memcached connections share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_gateway::{Frontend, Sessions};
+use cirrus_limiter::Limiter;
+
+use crate::statistics::Statistics;
+
+/// How a node serves memcached's protocols.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// If not empty, the key `k` is stored as `{user}k`.
+    pub user: String,
+    /// Whether `flush_all` deletes keys.
+    pub allows_flush: bool,
+    /// Maximum size of the large requests that are arriving, and of the large replies that wait, in bytes.
+    pub buffer_bytes: usize,
+    /// How long a client may take to send a value, or to read a reply.
+    pub transfer_timeout: Duration,
+}
+
+/// What a node's memcached connections share.
+pub struct Service {
+    pub(crate) frontend: Arc<Frontend>,
+    pub(crate) settings: Settings,
+    pub(crate) buffers: Limiter,
+    pub(crate) statistics: Statistics,
+    pub(crate) sessions: Arc<Sessions>,
+}
+
+impl Service {
+    /// Creates the service.
+    pub fn new(frontend: Arc<Frontend>, settings: Settings) -> Arc<Service> {
+        let buffers = Limiter::with_metric("KiB of memcached buffers", settings.buffer_bytes >> 10);
+        Arc::new(Service {
+            sessions: Sessions::new(frontend.clone(), "memcached"),
+            statistics: Statistics::new(frontend.now_ms()),
+            frontend,
+            settings,
+            buffers,
+        })
+    }
+}

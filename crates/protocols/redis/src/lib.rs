@@ -1,0 +1,45 @@
+//! RESP2 and RESP3, as a codec on the frontend ([decision 83](../../../../docs/decisions/0083-a-redis-connection-belongs-to-its-node.md)).
+//!
+//! ```text
+//! socket ─► connection ─┬─► pipeline ─► lanes: one request for many connections ─► Backend ─► the shard's leader
+//!                       ├─► blocking ◄─ waiters ◄──────┐
+//!                       ├─► subscriptions ◄─ channels ◄┴─ feeds ◄─ Backend ◄─ the shards' logs
+//!                       └─► keyspace, cluster, introspection, client_commands: answered by this node
+//! ```
+//!
+//! Invariants:
+//! - A connection's commands take effect in their order, and at most once. If an outcome stays unknown, the connection is closed.
+//! - A connection's state is on its own node, so a change of leader only delays it.
+//! - A subscriber gets every message after its confirmation, or is disconnected.
+//! - Credentials and quotas are checked before this node works for a command, and the work is charged to its caller.
+//! - Beyond small buffers, whatever a connection holds counts towards a limit, and towards its caller's share of it.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
+mod backend;
+mod blocking;
+mod channels;
+mod client;
+mod client_commands;
+mod cluster;
+mod command;
+mod config;
+mod connection;
+mod feeds;
+mod handshake;
+mod introspection;
+mod keyspace;
+mod lanes;
+mod metering;
+mod pipeline;
+mod script_cache;
+mod service;
+mod session;
+mod socket;
+mod subscriptions;
+mod tenant;
+mod transaction;
+mod waiters;
+
+pub use backend::{Backend, Login};
+pub use connection::serve;
+pub use service::{Service, Settings};

@@ -1,0 +1,95 @@
+//! What all of a node's connections share.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use cirrus_proto::internal::v1::Caller;
+use cirrus_redis_commands::Cursors;
+use hashbrown::HashMap;
+use hashlink::LinkedHashMap;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::backend::Backend;
+use crate::cluster::Topology;
+use crate::tenant::Tenant;
+
+/// The scripts of this many callers outlive their connections.
+const IDLE_TENANTS_MAX: usize = 16;
+
+/// How a node serves Redis's clients.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Whether clients see a Redis Cluster with all keys, instead of numbered databases.
+    pub is_cluster: bool,
+    /// A node's port for Redis, less its port for gRPC. In a Redis Cluster, this must be the same on all nodes.
+    pub port_offset: i32,
+    /// How long a client may stall while it sends a large request, or take to read its replies.
+    pub transfer_timeout: Duration,
+}
+
+/// What all of a node's connections share.
+pub struct Service {
+    pub(crate) settings: Settings,
+    pub(crate) started: Instant,
+    pub(crate) connections: AtomicU64,
+    pub(crate) topology: Topology,
+    /// For SCAN in a Redis Cluster, which asks each node by itself.
+    pub(crate) cursors: Mutex<Cursors>,
+    tenants: Mutex<Tenants>,
+}
+
+#[derive(Default)]
+struct Tenants {
+    active: HashMap<Caller, (Arc<Tenant>, usize)>,
+    idle: LinkedHashMap<Caller, Arc<Tenant>>,
+}
+
+impl Service {
+    /// Creates the service.
+    pub fn new(settings: Settings) -> Arc<Service> {
+        let (connections, cursors, tenants) = Default::default();
+        Arc::new(Service {
+            topology: Topology::new(settings.port_offset),
+            settings,
+            started: Instant::now(),
+            connections,
+            cursors,
+            tenants,
+        })
+    }
+
+    /// Drops the cursors and the scripts of erased users.
+    pub fn forget_users(&self, is_erased: &dyn Fn(&[u8]) -> bool) {
+        self.cursors.lock().forget_users(is_erased);
+
+        let tenants = self.tenants.lock();
+        let active = tenants.active.values().map(|(tenant, _)| tenant);
+        for tenant in active.chain(tenants.idle.values()) {
+            tenant.forget_scripts_if_erased();
+        }
+    }
+
+    /// Counts a connection for a caller, until it leaves.
+    pub(crate) fn join(&self, backend: Arc<dyn Backend>) -> Arc<Tenant> {
+        let Tenants { active, idle } = &mut *self.tenants.lock();
+        let entry = active.entry(backend.caller().clone());
+        let (tenant, connections) =
+            entry.or_insert_with_key(|caller| (idle.remove(caller).unwrap_or_else(|| Tenant::new(backend)), 0));
+        *connections += 1;
+        tenant.clone()
+    }
+
+    pub(crate) fn leave(&self, tenant: &Tenant) {
+        let Tenants { active, idle } = &mut *self.tenants.lock();
+        match active.remove_entry(tenant.backend.caller()) {
+            Some((caller, (tenant, 1))) if tenant.scripts.lock().count() > 0 => _ = idle.insert(caller, tenant),
+            Some((caller, (tenant, connections @ 2..))) => _ = active.insert(caller, (tenant, connections - 1)),
+            _ => {}
+        }
+        if idle.len() > IDLE_TENANTS_MAX {
+            idle.pop_front();
+        }
+    }
+}

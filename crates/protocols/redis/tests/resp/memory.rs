@@ -1,0 +1,188 @@
+//! A backend with one shard in memory.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, UNIX_EPOCH};
+
+use async_trait::async_trait;
+use cirrus_kv::{AnyKey, MemoryView, Moment, ShardHead, Transaction, Value};
+use cirrus_limiter::{Limiter, Tenant};
+use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::limits::Limits;
+use cirrus_proto::{Failure, Reason, v1};
+use cirrus_redis::{Backend, Login, Service, Settings};
+use cirrus_redis_commands::{Pace, Runner};
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+
+#[derive(Default)]
+struct Shard {
+    state: MemoryView,
+    head: ShardHead,
+    runner: Runner<cirrus_lua_redis::Interpreter>,
+    watchers: Vec<(bytes::Bytes, mpsc::UnboundedSender<Vec<v1::ChangedKey>>)>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Node {
+    service: Arc<Service>,
+    shard: Arc<Mutex<Shard>>,
+    caller: Caller,
+    pub(crate) requests: Arc<AtomicUsize>,
+    pub(crate) buffers: Limiter,
+    pub(crate) standing: Arc<Mutex<Standing>>,
+}
+
+/// What holds for all callers.
+#[derive(Default)]
+pub(crate) struct Standing {
+    pub(crate) is_revoked: bool,
+    pub(crate) is_over_quota: bool,
+    pub(crate) erasures: u32,
+}
+
+impl Node {
+    pub(crate) fn new() -> Node {
+        let service =
+            Service::new(Settings { is_cluster: false, port_offset: 0, transfer_timeout: Duration::from_secs(600) });
+        let (shard, caller, requests) = Default::default();
+        Node { service, shard, caller, requests, buffers: Limiter::new("KiB", 1 << 20), standing: Arc::default() }
+    }
+
+    pub(crate) fn accept(&self, stream: Box<dyn cirrus_platform::Stream>) {
+        let node = self.clone();
+        tokio::spawn(async move {
+            cirrus_redis::serve(node.service.clone(), stream, "127.0.0.1:1".to_owned(), &node).await
+        });
+    }
+}
+
+/// A password names the only user whom the connection reaches.
+#[async_trait]
+impl Login for Node {
+    async fn log_in(&self, secret: Option<[&[u8]; 2]>) -> Result<Arc<dyn Backend>, Failure> {
+        let only_user = secret.unwrap_or_default()[1].to_vec().into();
+        Ok(Arc::new(Node { caller: Caller { only_user, ..Caller::default() }, ..self.clone() }))
+    }
+}
+
+fn pair(key: &[u8], value: Value) -> v1::KeyValuePair {
+    v1::KeyValuePair {
+        key: key.to_vec().into(),
+        value_type: value.value_type().into(),
+        value: value.value,
+        ..Default::default()
+    }
+}
+
+#[async_trait]
+impl Backend for Node {
+    fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    fn limits(&self) -> Limits {
+        Limits::DEFAULT
+    }
+
+    fn now_ms(&self) -> u64 {
+        UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
+    }
+
+    fn tenant(&self) -> Tenant {
+        Tenant::of_user(&self.caller.only_user)
+    }
+
+    fn buffers(&self) -> &Limiter {
+        &self.buffers
+    }
+
+    fn erasures(&self) -> u32 {
+        self.standing.lock().erasures
+    }
+
+    fn revocation(&self) -> Option<Failure> {
+        self.standing.lock().is_revoked.then(|| Failure::new(Reason::Unauthenticated, "the token was revoked"))
+    }
+
+    fn may_run_script(&self, _: &[u8]) -> bool {
+        true
+    }
+
+    async fn admit(&self) -> Result<(), Failure> {
+        let is_over_quota = self.standing.lock().is_over_quota;
+        if is_over_quota { std::future::pending().await } else { Ok(()) }
+    }
+
+    fn pause_owed(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn measure(&self, work: &mut dyn FnMut()) {
+        work();
+    }
+
+    async fn execute(
+        &self,
+        request: v1::RedisExecuteRequest,
+        may_write: bool,
+    ) -> Result<v1::RedisExecuteResponse, Failure> {
+        self.requests.fetch_add(1, Relaxed);
+        let Shard { state, head, runner, watchers } = &mut *self.shard.lock();
+        head.advance_to(Moment { now_ms: self.now_ms() });
+        let mut tx = Transaction::new(state, *head, &self.limits());
+        tx.set_read_only(!may_write);
+        let start = tx.savepoint();
+        runner.begin_command(&tx);
+        let response = runner.run(&request, &mut tx, &AnyKey, Pace::Patient)?;
+        runner.end_command(&tx, start);
+        let written = tx.values_written_after(start)?;
+        watchers.retain(|(prefix, watcher)| {
+            let own = written.iter().filter(|(key, _)| key.starts_with(prefix)).cloned();
+            let keys = own.map(|(key, value)| v1::ChangedKey {
+                removed: value.is_none(),
+                pair: Some(pair(&key, value.unwrap_or_default())),
+            });
+            watcher.send(keys.collect()).is_ok()
+        });
+        let effects;
+        (effects, *head) = tx.finish();
+        state.apply(&effects);
+        Ok(response)
+    }
+
+    async fn scan(&self, request: v1::ScanRequest) -> Result<Vec<v1::KeyValuePair>, Failure> {
+        let (shard, end, mut pairs) =
+            (self.shard.lock(), cirrus_kv::tables::database_keys::past(&request.prefix), Vec::new());
+        let head = ShardHead { clock_ms: self.now_ms(), ..shard.head };
+        Transaction::new(&shard.state, head, &self.limits()).scan(&request.start, Some(&end), &mut |key, value| {
+            pairs.extend(value.map(|value| pair(key, value)));
+            if pairs.len() < request.limit as usize {
+                std::ops::ControlFlow::Continue(())
+            } else {
+                std::ops::ControlFlow::Break(())
+            }
+        })?;
+        Ok(pairs)
+    }
+
+    async fn watch(
+        &self,
+        request: v1::WatchRequest,
+    ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Failure>>, Failure> {
+        let (watcher, changes) = mpsc::unbounded_channel();
+        watcher.send(Vec::new()).unwrap();
+        self.shard.lock().watchers.push((request.prefix, watcher));
+        let message = |keys| {
+            Ok(v1::WatchResponse { changes: vec![v1::Change { keys, ..Default::default() }], position: "now".into() })
+        };
+        Ok(tokio_stream::wrappers::UnboundedReceiverStream::new(changes).map(message).boxed())
+    }
+
+    async fn status(&self) -> Result<v1::StatusResponse, Failure> {
+        Ok(v1::StatusResponse::default())
+    }
+}

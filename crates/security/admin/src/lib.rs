@@ -1,0 +1,46 @@
+//! A cluster's security: roles and accounts, certificates, the key ring, erasure and usage.
+//!
+//! The catalog has three records: rights, secrets and encryption. This crate changes them, puts each change into force on all nodes and
+//! shards, and keeps the node's own certificate and key ring current. The rules themselves are in `cirrus-auth`, `cirrus-tls` and
+//! `cirrus-encryption`, and the shards decide by them in `cirrus-evaluator`.
+//!
+//! ```text
+//! Certificates ─► AccessControl ─┐                    ┌─► SecurityState   this node's certificate and key ring
+//! Erasure ─► KeyRings ───────────┼─► SecurityPeers ───┼─► KeyRegistry ─► Records ─► cirrus-control-plane
+//! UsageReporter, KeyRingKeeper ──┘   asks all nodes   └─► UsageMeter
+//! ```
+//!
+//! [`Security`] builds these parts. `cluster_keys` and `ring_file` hold the key ring's file and the keys that wrap it.
+//! [`AuditLog`] keeps and streams the node's decisions.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
+mod abandoned_keys;
+mod access;
+mod audit;
+mod certificates;
+mod cluster_keys;
+mod config;
+mod erasure;
+mod key_ring;
+mod peers;
+mod records;
+mod ring_file;
+mod rotation;
+mod security;
+mod state;
+mod usage;
+mod usage_meter;
+
+pub use access::AccessControl;
+pub use audit::AuditLog;
+pub use audit::files::fuzz_audit_file;
+pub use certificates::Certificates;
+pub use cluster_keys::{ClusterKeys, KeyService};
+pub use config::SecurityConfig;
+pub use erasure::Erasure;
+pub use peers::SecurityPeers;
+pub use records::Records;
+pub use rotation::KeyRings;
+pub use security::Security;
+pub use state::SecurityState;
+pub use usage::UsageReporter;

@@ -1,0 +1,171 @@
+//! Puts changes into force on all nodes, asks them about their certificates and key rings, and answers such questions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_control_plane::{ClusterView, PeerClient, Router};
+use cirrus_proto::internal::v1::security_request::Kind as Question;
+use cirrus_proto::internal::v1::{
+    ExecuteRequest, RequireCatalog, SecurityAnswer, SecurityRequest, StoredEncryption, execute_request,
+    execute_response,
+};
+use cirrus_proto::v1::{GetSecurityStatusRequest, GetSecurityStatusResponse, NodeSecurity};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use tokio::time::Instant;
+
+use crate::abandoned_keys::KeyRegistry;
+use crate::records::Records;
+use crate::state::SecurityState;
+use crate::usage_meter::UsageMeter;
+
+/// How long to wait for one node. A node that is slower puts a change into force when it can, and its shards wait until then.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL: Duration = Duration::from_millis(50);
+/// The time that is left for the answer after waiting for the nodes.
+const ANSWER_MARGIN: Duration = Duration::from_millis(500);
+
+/// Both ends of the requests about security between nodes.
+pub struct SecurityPeers {
+    cluster: Arc<ClusterView>,
+    router: Arc<Router>,
+    peers: Arc<PeerClient>,
+    records: Arc<Records>,
+    state: Arc<SecurityState>,
+    meter: Arc<UsageMeter>,
+    registry: Arc<KeyRegistry>,
+}
+
+impl SecurityPeers {
+    pub(crate) fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        peers: &Arc<PeerClient>,
+        records: &Arc<Records>,
+        state: &Arc<SecurityState>,
+        meter: &Arc<UsageMeter>,
+        registry: &Arc<KeyRegistry>,
+    ) -> Arc<Self> {
+        Arc::new(SecurityPeers {
+            cluster: cluster.clone(),
+            router: router.clone(),
+            peers: peers.clone(),
+            records: records.clone(),
+            state: state.clone(),
+            meter: meter.clone(),
+            registry: registry.clone(),
+        })
+    }
+
+    /// Makes every shard decide by the catalog up to an index, and waits for the nodes that answer.
+    pub(crate) async fn put_into_force(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
+        self.require_everywhere(RequireCatalog { catalog_index: index, ..Default::default() }, deadline).await
+    }
+
+    /// Like [`Self::put_into_force`], with a fence that says more than its index.
+    pub(crate) async fn require_everywhere(&self, fence: RequireCatalog, deadline: Instant) -> Result<(), Failure> {
+        let index = fence.catalog_index;
+        self.router.fence_shards(RequireCatalog { security: true, ..fence }, deadline).await.map_err(|failure| {
+            let text = format!("the catalog has the change, but not every shard requires it yet: {failure}");
+            Failure { reason: Reason::OutcomeUnknown, message: text, ..failure }
+        })?;
+        self.describe_nodes(index, deadline).await;
+        Ok(())
+    }
+
+    /// Asks all nodes, this one included.
+    pub(crate) async fn ask_security(
+        &self,
+        question: Question,
+        deadline: Instant,
+    ) -> Vec<(u64, Result<SecurityAnswer, Failure>)> {
+        let ask = async |node: cirrus_replication::Node| {
+            let request = SecurityRequest { kind: Some(question.clone()) };
+            if node.node_id == self.cluster.node_id() {
+                return self.answer_security(request, deadline).await;
+            }
+            let request =
+                ExecuteRequest { shard_id: CATALOG_SHARD, kind: Some(execute_request::Kind::Security(request)) };
+            match self.peers.execute(&(&node).into(), request, deadline).await?.kind {
+                Some(execute_response::Kind::Security(answer)) => Ok(answer),
+                _ => Err(Failure::internal(format!("{} answered with something else", node.address))),
+            }
+        };
+        let members = self.cluster.members();
+        let answers = futures::future::join_all(members.values().cloned().map(ask).collect::<Vec<_>>()).await;
+        members.into_keys().zip(answers).collect()
+    }
+
+    /// Answers another node's question.
+    ///
+    /// # Errors
+    /// NOT_READY, DEADLINE_EXCEEDED.
+    pub async fn answer_security(
+        &self,
+        request: SecurityRequest,
+        deadline: Instant,
+    ) -> Result<SecurityAnswer, Failure> {
+        let mut answer = SecurityAnswer::default();
+        match request.kind.ok_or_else(|| Failure::invalid_field("kind", "one must be set"))? {
+            Question::DescribeAfter(index) => {
+                self.records.learn_rights_at(index, deadline).await?;
+                answer.node = Some(self.state.describe_security());
+            }
+            Question::FetchKeyRing(_) => answer.key_ring = self.state.share_key_ring()?,
+            Question::Usage(request) => answer.usage = self.meter.local_usage(&request.user).await?,
+        }
+        Ok(answer)
+    }
+
+    /// Describes all nodes, after they have put the catalog up to an index into force.
+    pub(crate) async fn describe_nodes(&self, index: u64, deadline: Instant) -> Vec<NodeSecurity> {
+        let until = (deadline - ANSWER_MARGIN).min(Instant::now() + ANSWER_TIMEOUT);
+        let describe = |(node_id, answer): (u64, Result<SecurityAnswer, Failure>)| match answer {
+            Ok(answer) => answer.node.unwrap_or_default(),
+            Err(failure) => {
+                NodeSecurity { node_id, problem: format!("does not answer: {}", failure.message), ..Default::default() }
+            }
+        };
+        self.ask_security(Question::DescribeAfter(index), until).await.into_iter().map(describe).collect()
+    }
+
+    /// Returns the status once every node is done or has a problem, or shortly before the deadline.
+    pub(crate) async fn status_when(
+        &self,
+        index: u64,
+        deadline: Instant,
+        is_done: impl Fn(&NodeSecurity) -> bool,
+    ) -> Result<GetSecurityStatusResponse, Failure> {
+        let nodes = loop {
+            let nodes = self.describe_nodes(index, deadline).await;
+            if nodes.iter().all(|node| is_done(node) || !node.problem.is_empty())
+                || Instant::now() + 2 * ANSWER_MARGIN >= deadline
+            {
+                break nodes;
+            }
+            tokio::time::sleep(POLL).await;
+        };
+        let encryption: StoredEncryption = self.records.record()?;
+        // The secrets are sealed, and the status must also be shown while the key ring is missing.
+        let authority = if self.records.has_key_ring() { self.records.authority()? } else { None };
+        Ok(GetSecurityStatusResponse {
+            authority: authority.as_ref().map_or(0, cirrus_tls::Authority::number),
+            rotating: authority.is_some_and(|authority| !authority.stored().previous.is_empty()),
+            key_ring_version: encryption.version,
+            erased_users: encryption.generations.len() as u64,
+            nodes,
+            abandoned_keys: self.registry.abandoned_keys(&encryption),
+        })
+    }
+
+    /// Returns each node's certificate and key ring.
+    ///
+    /// # Errors
+    /// INTERNAL if the catalog is unreadable.
+    pub async fn get_security_status(
+        &self,
+        _: GetSecurityStatusRequest,
+        deadline: Instant,
+    ) -> Result<GetSecurityStatusResponse, Failure> {
+        self.status_when(0, deadline, |_| true).await
+    }
+}

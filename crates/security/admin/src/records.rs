@@ -1,0 +1,136 @@
+//! Reads and changes the catalog's records about rights, secrets and keys.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_auth::sha256;
+use cirrus_control_plane::{Cadence, ClusterView, Next, ReplicaReader, Router, Task};
+use cirrus_evaluator::Evaluators;
+use cirrus_evaluator::catalog::{self, Record};
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{ReplaceRecord, StoredSecrets};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use cirrus_replication::Replication;
+use cirrus_tls::Authority;
+use tokio::time::Instant;
+
+/// Time limit for one of the node's own changes to the catalog.
+pub(crate) const OWN_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// This node's access to the catalog's security records.
+pub struct Records {
+    cluster: Arc<ClusterView>,
+    router: Arc<Router>,
+    replication: Arc<Replication>,
+    evaluators: Arc<Evaluators>,
+    reader: Arc<ReplicaReader>,
+}
+
+impl Records {
+    pub(crate) fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        replication: &Arc<Replication>,
+        evaluators: &Arc<Evaluators>,
+        reader: &Arc<ReplicaReader>,
+    ) -> Arc<Self> {
+        Arc::new(Records {
+            cluster: cluster.clone(),
+            router: router.clone(),
+            replication: replication.clone(),
+            evaluators: evaluators.clone(),
+            reader: reader.clone(),
+        })
+    }
+
+    /// Returns the keys for tokens and certificates.
+    ///
+    /// # Errors
+    /// NOT_READY without the key ring.
+    pub fn secrets(&self) -> Result<StoredSecrets, Failure> {
+        self.evaluators.rights().keys().ring()?;
+        self.record()
+    }
+
+    pub(crate) fn authority(&self) -> Result<Option<Authority>, Failure> {
+        self.secrets()?.authority.map(Authority::from_stored).transpose().map_err(Failure::internal)
+    }
+
+    /// Whether the node can open the secrets: it has its key ring, or the cluster does not encrypt.
+    pub(crate) fn has_key_ring(&self) -> bool {
+        self.evaluators.rights().keys().ring().is_ok()
+    }
+
+    /// Returns a record from this node's replica of the catalog; an empty one if there is no replica.
+    pub(crate) fn record<R: Record>(&self) -> Result<R, Failure> {
+        self.replication.shard(CATALOG_SHARD).map_or(Ok(R::default()), |shard| Ok(catalog::record(&shard.view())?.0))
+    }
+
+    /// Puts all changes of rights that have been acknowledged into force on this node. Returns the catalog's index.
+    ///
+    /// # Errors
+    /// NO_LEADER, NOT_READY, DEADLINE_EXCEEDED; CHANGE_REFUSED at the first feature level.
+    pub async fn learn_rights(&self, deadline: Instant) -> Result<u64, Failure> {
+        self.cluster.check_has_history()?;
+        let late =
+            |_| Failure::new(Reason::NoLeader, "the catalog does not answer, so the caller's rights are not known");
+        let index = tokio::time::timeout_at(deadline, self.reader.log_end(CATALOG_SHARD)).await.map_err(late)??.index;
+        self.learn_rights_at(index, deadline).await?;
+        self.evaluators.rights().note_caught_up();
+        Ok(index)
+    }
+
+    pub(crate) async fn learn_rights_at(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
+        let no_catalog = || Failure::new(Reason::NotReady, "this node does not have the catalog yet");
+        self.replication.shard(CATALOG_SHARD).ok_or_else(no_catalog)?.wait_applied(index, deadline).await?;
+        self.evaluators.rights().refresh(index, Duration::ZERO)
+    }
+
+    /// Lets `change` edit the current record, and stores the result. Begins again if another change came first. Also returns an index of
+    /// the catalog that includes the result.
+    pub(crate) async fn change_record<R: Record, T>(
+        &self,
+        deadline: Instant,
+        change: impl Fn(&mut R) -> Result<T, Failure>,
+    ) -> Result<(T, u64), Failure> {
+        loop {
+            self.learn_rights(deadline).await?;
+            let shard = self.replication.shard(CATALOG_SHARD).ok_or_else(|| self.router.elsewhere(CATALOG_SHARD))?;
+            let (before, stored) = catalog::record::<R>(&shard.view())?;
+            let mut after = before.clone();
+            let outcome = change(&mut after)?;
+            if after == before {
+                return Ok((outcome, shard.state().applied().log_id.map_or(0, |applied| applied.index)));
+            }
+            let (expected_sha256, value) = (sha256(&stored).to_vec().into(), after.encode_to_vec().into());
+            let command = Kind::ReplaceRecord(ReplaceRecord { record: R::NAME.into(), expected_sha256, value });
+            match self.router.change_catalog(command, deadline).await {
+                Err(failure) if failure.reason == Reason::ConditionFailed => {}
+                executed => return Ok((outcome, executed?.applied_index)),
+            }
+        }
+    }
+}
+
+/// Learns the changes of rights that this node has missed while it was down. Until then, it denies nothing, but asks for a retry.
+pub(crate) struct RightsCatchUp(pub(crate) Arc<Records>);
+
+impl Task for RightsCatchUp {
+    const NAME: &str = "learning the latest rights";
+    const CADENCE: Cadence = Cadence::every_ms(1000);
+
+    async fn run(&mut self) -> Result<Next, Failure> {
+        let rights = self.0.evaluators.rights();
+        if !rights.has_caught_up() && rights.policy().is_enforced() {
+            self.0.learn_rights(Instant::now() + Self::CADENCE.period()).await?;
+        }
+        Ok(if rights.has_caught_up() { Next::Done } else { Next::Period })
+    }
+
+    /// Every failure is normal while the cluster starts.
+    fn report(&mut self, failure: Option<&Failure>, _: bool) {
+        if let Some(failure) = failure {
+            tracing::debug!(%failure, "does not know the latest rights yet");
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! The node's file with the key ring, and the life of the cluster keys that wrap it.
+//!
+//! An operator's copy of the file needs these keys, and every backup needs that copy. So a key is only destroyed when an erasure or a
+//! rotation has made its key ring outdated. A key that cannot be reached may still exist: the node then adds another one, and keeps both.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_encryption::{KeyRing, SecretKey, unwrap, wrap};
+use cirrus_platform::Disk;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{KeyRingFile, StoredKeyRing, WrappedKeyRing};
+use cirrus_storage::{seal, unseal};
+use prost::Message as _;
+use tokio::time::Instant;
+
+use crate::cluster_keys::{ClusterKeys, on_disk, store};
+
+const CONTEXT: &[u8] = b"key ring";
+/// The time between a check that has failed and the next one.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+const SPARES_MAX: usize = 8;
+
+pub(crate) struct RingFile {
+    keys: ClusterKeys,
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    /// This node's incarnation.
+    owner: Bytes,
+    /// What the file should contain; `None` if there is no file yet.
+    contents: Option<KeyRingFile>,
+    /// Whether the disk has these contents.
+    is_stored: bool,
+    /// The key ring in them and its key, once this process has seen both.
+    opened: Option<(Arc<KeyRing>, SecretKey)>,
+    /// When the node checks next that its keys still exist.
+    checks_at: Instant,
+    /// Why the last check has reached none of them.
+    failure: Option<Failure>,
+    /// The spare keys that it has not reached.
+    unreached: Vec<String>,
+    /// The last key that was found, to be destroyed. An attempt that seems to fail may still destroy it.
+    found: Option<String>,
+}
+
+fn wrapped(ring: &KeyRing, key: &SecretKey) -> Bytes {
+    wrap(key, &[], CONTEXT, &ring.to_stored().encode_to_vec()).into()
+}
+
+/// Returns all forms of the key ring in a file, the current one first.
+fn wrappings(file: &KeyRingFile) -> Vec<WrappedKeyRing> {
+    let current = WrappedKeyRing { cluster_key_id: file.cluster_key_id.clone(), wrapped: file.wrapped.clone() };
+    [current].into_iter().chain(file.spares.iter().cloned()).collect()
+}
+
+impl RingFile {
+    pub(crate) fn new(keys: ClusterKeys, disk: Arc<dyn Disk>, path: PathBuf, owner: Bytes) -> RingFile {
+        RingFile {
+            keys,
+            disk,
+            path,
+            owner,
+            contents: None,
+            is_stored: true,
+            opened: None,
+            checks_at: Instant::now(),
+            failure: None,
+            unreached: Vec::new(),
+            found: None,
+        }
+    }
+
+    pub(crate) fn keys(&self) -> &ClusterKeys {
+        &self.keys
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns what an operator must know although the file is in order.
+    pub(crate) fn warning(&self) -> Option<String> {
+        let id = self.unreached.first()?;
+        Some(format!(
+            "cluster key {id} cannot be reached, so a copy of the key ring that needs it may open no backup. The node has made a new key: \
+             run `cirrus key rotate`, and copy the key ring again"
+        ))
+    }
+
+    /// Returns the key ring on the disk; `None` if there is no file.
+    pub(crate) async fn read(&mut self) -> Result<Option<KeyRing>, Failure> {
+        let read =
+            on_disk(&self.disk, self.path.clone(), |disk, path| disk.exists(path).then(|| disk.read(path)).transpose());
+        let Some(bytes) = read.await? else { return Ok(None) };
+        self.contents = Some(unseal(&bytes).map_err(|error| self.unreadable(&error))?);
+        KeyRing::from_stored(&self.open().await?.to_stored()).map(Some)
+    }
+
+    fn unreadable(&self, problem: &dyn std::fmt::Display) -> Failure {
+        Failure::internal(format!("cannot open {}: {problem}", self.path.display()))
+    }
+
+    /// Tries all keys in the file, and makes the first one that works the current one.
+    async fn open(&mut self) -> Result<Arc<KeyRing>, Failure> {
+        let mut all = self.contents.as_ref().map(wrappings).unwrap_or_default();
+        let (mut first, mut failures) = (None, Vec::new());
+        for (position, wrapping) in all.iter().enumerate() {
+            match self.unwrapped(wrapping).await {
+                Ok(opened) => first = first.or(Some((position, opened))),
+                Err(failure) => failures.push((wrapping.cluster_key_id.clone(), failure.message)),
+            }
+        }
+        let (Some((position, (ring, key))), Some(contents)) = (first, &mut self.contents) else {
+            return Err(self.unreadable(&failures.first().map_or("it is missing", |(_, problem)| problem)));
+        };
+        if position > 0 {
+            let WrappedKeyRing { cluster_key_id, wrapped } = all.remove(position);
+            (contents.cluster_key_id, contents.wrapped, contents.spares) = (cluster_key_id, wrapped, all);
+            self.is_stored = false;
+        }
+        self.unreached = failures.into_iter().map(|(id, _)| id).collect();
+        self.note_opened(ring.clone(), key);
+        Ok(ring)
+    }
+
+    async fn unwrapped(&self, wrapping: &WrappedKeyRing) -> Result<(Arc<KeyRing>, SecretKey), Failure> {
+        let key = self.keys.get(&self.disk, &wrapping.cluster_key_id).await?;
+        let plain = unwrap(&key, CONTEXT, &wrapping.wrapped);
+        let plain = plain.ok_or_else(|| Failure::internal("its cluster key does not fit"))?;
+        let stored = StoredKeyRing::decode(&plain[..]).map_err(Failure::internal)?;
+        Ok((Arc::new(KeyRing::from_stored(&stored)?), key))
+    }
+
+    fn note_opened(&mut self, ring: Arc<KeyRing>, key: SecretKey) {
+        (self.opened, self.failure) = (Some((ring, key)), None);
+        self.checks_at = Instant::now() + self.keys.check_interval();
+    }
+
+    /// Makes sure that the file has this key ring, under a key that exists, and destroys the keys of outdated key rings. `version` is 0
+    /// while the key ring is not in force. Returns the file's contents.
+    pub(crate) async fn keep(&mut self, ring: &Arc<KeyRing>, version: u64) -> Result<KeyRingFile, Failure> {
+        let mut contents = match self.contents.clone().filter(|old| old.owner == self.owner) {
+            Some(old) if self.is_outdated(&old, ring, version) => {
+                let ids = wrappings(&old).into_iter().map(|wrapping| wrapping.cluster_key_id);
+                let retired_key_ids = old.retired_key_ids.iter().cloned().chain(ids).collect();
+                let new = KeyRingFile { retired_key_ids, spares: Vec::new(), key_ring_version: Some(version), ..old };
+                let key = self.keys.create(&self.disk).await?;
+                self.wrap_anew(new, ring, key)
+            }
+            Some(old) => self.check(old, ring).await?,
+            None => {
+                let key = self.keys.create(&self.disk).await?;
+                // The node that wrote the file may still run, and need its key.
+                if let Some(KeyRingFile { cluster_key_id: id, .. }) = &self.contents {
+                    tracing::warn!(
+                        id,
+                        "another node made the key ring's cluster key: destroy it when that node is gone"
+                    );
+                }
+                let new =
+                    KeyRingFile { owner: self.owner.clone(), key_ring_version: Some(version), ..Default::default() };
+                self.wrap_anew(new, ring, key)
+            }
+        };
+        // Coming into force changes none of the data keys, so a copy that was made before must stay valid.
+        if let Some((_, key)) =
+            self.opened.as_ref().filter(|_| version > 0 && contents.key_ring_version < Some(version))
+        {
+            (contents.wrapped, contents.key_ring_version) = (wrapped(ring, key), Some(version));
+            self.is_stored = false;
+        }
+        self.store(&contents).await?;
+        while let Some(id) = contents.retired_key_ids.pop() {
+            if self.found.as_ref() == Some(&id) || self.keys.find(&self.disk, &id).await.is_ok() {
+                self.found = Some(id.clone());
+                self.keys.destroy(&self.disk, &id).await?;
+                contents.destroyed_key_ids.push(id);
+            } else {
+                contents.missing_key_ids.push(id);
+            }
+            self.is_stored = false;
+            self.store(&contents).await?;
+        }
+        Ok(contents)
+    }
+
+    /// Forgets what has become of the retired keys, once the catalog knows it.
+    pub(crate) async fn forget_retired(&mut self) -> Result<(), Failure> {
+        let Some(mut contents) = self.contents.clone() else { return Ok(()) };
+        self.is_stored &= contents.missing_key_ids.is_empty() && contents.destroyed_key_ids.is_empty();
+        (contents.missing_key_ids, contents.destroyed_key_ids) = (Vec::new(), Vec::new());
+        self.store(&contents).await
+    }
+
+    /// If this fails, the next attempt stores the same contents, so a full disk does not cost a new key each time.
+    async fn store(&mut self, contents: &KeyRingFile) -> Result<(), Failure> {
+        if !self.is_stored {
+            self.contents = Some(contents.clone());
+            store(&self.disk, self.path.clone(), seal(contents)).await?;
+            self.is_stored = true;
+        }
+        Ok(())
+    }
+
+    /// Whether an erasure or a rotation has come after the file. A lower version only means that the node's catalog is catching up.
+    fn is_outdated(&self, file: &KeyRingFile, ring: &KeyRing, version: u64) -> bool {
+        let opened = self.opened.as_ref().map(|(opened, _)| opened);
+        let stored_version = file.key_ring_version.or(opened.map(|opened| opened.version())).unwrap_or(0);
+        version > stored_version.max(1)
+            || opened.is_some_and(|opened| {
+                opened.id() != ring.id() || ring.generations().any(|(leaf, later)| opened.generation(leaf) < later)
+            })
+    }
+
+    fn wrap_anew(&mut self, file: KeyRingFile, ring: &Arc<KeyRing>, (id, key): (String, SecretKey)) -> KeyRingFile {
+        self.unreached = file.spares.iter().map(|spare| spare.cluster_key_id.clone()).collect();
+        self.note_opened(ring.clone(), key);
+        self.is_stored = false;
+        KeyRingFile { cluster_key_id: id, wrapped: wrapped(ring, &key), ..file }
+    }
+
+    /// Checks from time to time that the file can be opened. If its key is really gone, only this process still has the key ring, so it
+    /// must not wait for long. But one failure proves nothing, and neither do any while the service fails altogether.
+    async fn check(&mut self, file: KeyRingFile, ring: &Arc<KeyRing>) -> Result<KeyRingFile, Failure> {
+        if Instant::now() < self.checks_at {
+            return self.failure.clone().map_or(Ok(file), Err);
+        }
+        let Err(failure) = self.open().await else { return Ok(self.contents.clone().unwrap_or(file)) };
+        self.checks_at = Instant::now() + RETRY_PAUSE.min(self.keys.check_interval());
+        if self.failure.replace(failure.clone()).is_none() || file.spares.len() >= SPARES_MAX {
+            return Err(failure);
+        }
+        let (id, key) = self.keys.create(&self.disk).await?;
+        if self.open().await.is_ok() {
+            // The service has just come back. The new key wraps nothing.
+            self.keys.destroy(&self.disk, &id).await?;
+            return Ok(self.contents.clone().unwrap_or(file));
+        }
+        tracing::warn!(%failure, "cannot get the cluster key, and adds another one: copy the key ring again");
+        Ok(self.wrap_anew(KeyRingFile { spares: wrappings(&file), ..file }, ring, (id, key)))
+    }
+}
+
+#[cfg(test)]
+mod tests;

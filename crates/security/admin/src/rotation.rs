@@ -1,0 +1,162 @@
+//! Makes new versions of the key ring: for a rotation of the cluster keys, for an erasure, and after a restore or a recovery.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use cirrus_control_plane::REQUEST_TIMEOUT;
+use cirrus_evaluator::Evaluators;
+use cirrus_proto::internal::v1::{RequireCatalog, StoredClusterKey, StoredEncryption};
+use cirrus_proto::v1::{
+    ForgetClusterKeyRequest, ForgetClusterKeyResponse, GetSecurityStatusResponse, RotateClusterKeysRequest,
+    RotateClusterKeysResponse,
+};
+use cirrus_proto::{Failure, Reason};
+use tokio::time::Instant;
+
+use crate::abandoned_keys::KeyRegistry;
+use crate::peers::SecurityPeers;
+use crate::records::Records;
+
+/// Each erased user adds about 2 KB to the key ring, which must fit into one message between nodes.
+const ERASED_MAX: usize = 25_000;
+
+/// Raises the generations of leaves in a record to at least these.
+pub(crate) fn add_erasures(record: &mut StoredEncryption, generations: impl IntoIterator<Item = (u64, u32)>) {
+    for (leaf, generation) in generations {
+        record.generations.entry(leaf).and_modify(|known| *known = generation.max(*known)).or_insert(generation);
+    }
+}
+
+/// Serves the requests that give all nodes a new version of the key ring.
+pub struct KeyRings {
+    evaluators: Arc<Evaluators>,
+    records: Arc<Records>,
+    nodes: Arc<SecurityPeers>,
+    registry: Arc<KeyRegistry>,
+}
+
+impl KeyRings {
+    pub(crate) fn new(
+        evaluators: &Arc<Evaluators>,
+        records: &Arc<Records>,
+        nodes: &Arc<SecurityPeers>,
+        registry: &Arc<KeyRegistry>,
+    ) -> Arc<Self> {
+        Arc::new(KeyRings {
+            evaluators: evaluators.clone(),
+            records: records.clone(),
+            nodes: nodes.clone(),
+            registry: registry.clone(),
+        })
+    }
+
+    /// Stores a new version of the record, with the erasures that `erase` adds, and waits for the nodes' files.
+    pub(crate) async fn next_key_ring(
+        &self,
+        erase: impl Fn(&mut StoredEncryption),
+    ) -> Result<GetSecurityStatusResponse, Failure> {
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let advance = |record: &mut StoredEncryption| {
+            let before = record.generations.clone();
+            erase(record);
+            record.version += 1;
+            let mut erasures: HashMap<u64, u32> = record.generations.clone().into_iter().collect();
+            erasures.retain(|leaf, generation| before.get(leaf) != Some(generation));
+            match record.generations.len() {
+                erased if erased > ERASED_MAX => {
+                    let text = format!("{erased} users would have been erased, above the limit of {ERASED_MAX}");
+                    Err(Failure::new(Reason::ChangeRefused, text))
+                }
+                _ => Ok((record.version, erasures)),
+            }
+        };
+        let ((version, erasures), index) = self.records.change_record(deadline, advance).await?;
+        self.nodes
+            .require_everywhere(RequireCatalog { catalog_index: index, erasures, ..Default::default() }, deadline)
+            .await?;
+        let deadline = Instant::now() + REQUEST_TIMEOUT / 2;
+        let mut status = self.nodes.status_when(index, deadline, |node| node.key_ring_version >= version).await?;
+        if !status.abandoned_keys.is_empty() {
+            // Another node may just have destroyed them.
+            self.records.learn_rights(Instant::now() + REQUEST_TIMEOUT / 2).await?;
+            status.abandoned_keys = self.registry.abandoned_keys(&self.records.record()?);
+        }
+        Ok(status)
+    }
+
+    /// Takes over from a former cluster with the same key ring: repeats its erasures if this cluster began with an older copy, and lists
+    /// its cluster keys.
+    pub async fn inherit_key_ring(&self, theirs: &StoredEncryption) -> Result<(), Failure> {
+        let (ring, generations) =
+            (self.key_ring()?, || theirs.generations.iter().map(|(leaf, generation)| (*leaf, *generation)));
+        if theirs.key_ring_id != ring.id() {
+            return Ok(());
+        }
+        if generations().any(|(leaf, generation)| ring.generation(leaf) < generation) {
+            tracing::warn!(
+                "the key ring is older than an erasure in the archive: repeats the erasure. Destroy the copy of this key ring"
+            );
+            self.next_key_ring(|record| add_erasures(record, generations())).await?;
+            // That did not wait for slow nodes. If this one still had the old keys, it would open the values and store them again.
+            self.records.learn_rights(Instant::now() + REQUEST_TIMEOUT).await?;
+        }
+        self.registry.inherit_cluster_keys(theirs, Instant::now() + REQUEST_TIMEOUT).await
+    }
+
+    /// Repeats those of these erasures that the catalog lacks.
+    pub(crate) async fn repeat_erasures(&self, generations: &[(u64, u32)]) -> Result<(), Failure> {
+        self.records.learn_rights(Instant::now() + REQUEST_TIMEOUT).await?;
+        let known = self.records.record::<StoredEncryption>()?.generations;
+        if generations.iter().any(|(leaf, generation)| known.get(leaf) < Some(generation)) {
+            tracing::warn!("the catalog has lost an erasure, and repeats it: copy the key ring again");
+            self.next_key_ring(|record| add_erasures(record, generations.iter().copied())).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn key_ring(&self) -> Result<std::sync::Arc<cirrus_encryption::KeyRing>, Failure> {
+        self.evaluators.rights().keys().ring()?.ok_or_else(|| {
+            Failure::new(
+                Reason::ChangeRefused,
+                "this cluster does not encrypt its data, so it has no keys (docs/security.md)",
+            )
+        })
+    }
+
+    /// Makes every node wrap its key ring under a new cluster key.
+    ///
+    /// # Errors
+    /// CHANGE_REFUSED if the cluster does not encrypt; those of a catalog command.
+    pub async fn rotate_cluster_keys(
+        &self,
+        _: RotateClusterKeysRequest,
+        _: Instant,
+    ) -> Result<RotateClusterKeysResponse, Failure> {
+        self.key_ring()?;
+        Ok(RotateClusterKeysResponse { status: Some(self.next_key_ring(|_| ()).await?) })
+    }
+
+    /// Removes an abandoned key from the catalog, after an operator has destroyed it. Succeeds if it is not listed, so a retry is safe.
+    ///
+    /// # Errors
+    /// INVALID_FIELD if the key is still needed; those of a catalog command.
+    pub async fn forget_cluster_key(
+        &self,
+        request: ForgetClusterKeyRequest,
+        deadline: Instant,
+    ) -> Result<ForgetClusterKeyResponse, Failure> {
+        let id = &request.cluster_key_id;
+        let forget = |record: &mut StoredEncryption| {
+            let is_abandoned = self.registry.abandoned_keys(record).iter().any(|key| key.cluster_key_id == *id);
+            match record.cluster_keys.remove(id) {
+                Some(StoredClusterKey { node_id, .. }) if !is_abandoned => Err(Failure::invalid_field(
+                    "cluster_key_id",
+                    format!("{id} belongs to node {node_id}, and is not abandoned"),
+                )),
+                _ => Ok(()),
+            }
+        };
+        let ((), index) = self.records.change_record(deadline, forget).await?;
+        Ok(ForgetClusterKeyResponse { status: Some(self.nodes.status_when(index, deadline, |_| true).await?) })
+    }
+}

@@ -1,0 +1,148 @@
+//! What this node's tasks have found about its certificate and its key ring, for the status, the readiness and other nodes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use cirrus_control_plane::{Cadence, ClusterView, HealthSource, Next};
+use cirrus_evaluator::Evaluators;
+use cirrus_proto::internal::v1::StoredKeyRing;
+use cirrus_proto::v1::{NodeDetails, NodeSecurity};
+use cirrus_proto::{Failure, Reason};
+use parking_lot::Mutex;
+
+use crate::config::SecurityConfig;
+
+/// How often the files are checked. A change of the catalog is noticed at once.
+pub(crate) const FILE_CHECKS: Cadence = Cadence::every_ms(500).at_once();
+
+/// What a task keeps current.
+#[derive(Clone, Copy)]
+pub(crate) enum Credential {
+    Certificate,
+    KeyRing,
+}
+
+/// The state of this node's certificate and key ring.
+pub struct SecurityState {
+    config: Arc<SecurityConfig>,
+    cluster: Arc<ClusterView>,
+    evaluators: Arc<Evaluators>,
+    /// The fields about the key ring on the disk.
+    stored_ring: Mutex<NodeSecurity>,
+    /// Whether the node has opened its key ring's file, or has found that there is none.
+    has_read_key_ring: AtomicBool,
+    /// What keeps each [`Credential`] from being current.
+    problems: Mutex<[String; 2]>,
+}
+
+impl SecurityState {
+    pub(crate) fn new(
+        config: &Arc<SecurityConfig>,
+        cluster: &Arc<ClusterView>,
+        evaluators: &Arc<Evaluators>,
+    ) -> Arc<Self> {
+        Arc::new(SecurityState {
+            config: config.clone(),
+            cluster: cluster.clone(),
+            evaluators: evaluators.clone(),
+            stored_ring: Mutex::default(),
+            has_read_key_ring: AtomicBool::new(false),
+            problems: Mutex::default(),
+        })
+    }
+
+    /// Records and logs why a credential is not current, or that it is again.
+    pub(crate) fn set_problem(&self, credential: Credential, failure: Option<&Failure>) {
+        let problem = failure.map(|failure| failure.message.clone()).unwrap_or_default();
+        if failure.is_some() {
+            tracing::warn!(problem, "the node's {} is not current", ["certificate", "key ring"][credential as usize]);
+        }
+        self.problems.lock()[credential as usize] = problem;
+    }
+
+    /// Returns when a credential is checked next. A cluster that is being created should not wait for a whole period at each step.
+    pub(crate) fn next_check(&self) -> Next {
+        if self.security_not_ready().is_some() { Next::After(FILE_CHECKS.period() / 10) } else { Next::Period }
+    }
+
+    pub(crate) fn note_key_ring_read(&self) {
+        self.has_read_key_ring.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn note_key_ring_stored(&self, stored: NodeSecurity) {
+        *self.stored_ring.lock() = stored;
+    }
+
+    /// Returns the key ring for another node. As long as this node cannot read its file, it does not know whether it has one.
+    pub(crate) fn share_key_ring(&self) -> Result<Option<StoredKeyRing>, Failure> {
+        let (keys, has_read) = (self.evaluators.rights().keys(), self.has_read_key_ring.load(Ordering::Acquire));
+        match keys.held() {
+            None if keys.encrypts() && !has_read => {
+                let text = format!(
+                    "waits for node {} to open its key ring. {}",
+                    self.cluster.node_id(),
+                    self.security_problem()
+                );
+                Err(Failure::new(Reason::NotReady, text))
+            }
+            held => Ok(held.map(|ring| ring.to_stored())),
+        }
+    }
+
+    pub(crate) fn describe_security(&self) -> NodeSecurity {
+        let tls = self.config.tls.as_ref();
+        let certificate = tls.and_then(|tls| tls.certificate());
+        let stored_ring = self.stored_ring.lock().clone();
+        NodeSecurity {
+            node_id: self.cluster.node_id(),
+            problem: self.security_problem(),
+            certificate_expires_at_ms: certificate.as_ref().map_or(0, |own| own.expires_at_ms),
+            authority: certificate.map_or(0, |own| own.authority),
+            trusted_authorities: tls.map_or(0, |tls| tls.authorities().0.len() as u32),
+            ..stored_ring
+        }
+    }
+
+    /// Returns what keeps the node's certificate or key ring from being current; empty if nothing does.
+    fn security_problem(&self) -> String {
+        let problems = self.problems.lock();
+        problems.iter().filter(|problem| !problem.is_empty()).cloned().collect::<Vec<_>>().join("; ")
+    }
+
+    /// Whether the node needs roles or a key ring, which the cluster cannot have before its feature level rises.
+    pub fn awaits_finalization(&self) -> bool {
+        (self.config.needs_tls || self.config.encryption.is_some())
+            && self.cluster.has_read_catalog()
+            && self.cluster.check_feature_level(cirrus_proto::feature_level::LAYOUT).is_err()
+    }
+
+    /// Like [`Self::security_problem`], but also with what only an operator can put right.
+    fn security_warning(&self) -> String {
+        let both = [self.security_problem(), self.stored_ring.lock().warning.clone()];
+        both.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join("; ")
+    }
+
+    /// Returns what the node lacks before it can serve clients.
+    pub(crate) fn security_not_ready(&self) -> Option<String> {
+        let rights = self.evaluators.rights();
+        if self.awaits_finalization() {
+            return Some("TLS and encryption need a higher feature level: run `cirrus upgrade finalize`".to_owned());
+        }
+        if let Err(failure) = rights.keys().ring() {
+            let problem = self.problems.lock()[Credential::KeyRing as usize].clone();
+            return Some(if problem.is_empty() { failure.message } else { format!("{}: {problem}", failure.message) });
+        }
+        (self.config.needs_tls && !rights.policy().is_enforced()).then(|| "waits for the cluster's roles".to_owned())
+    }
+}
+
+impl HealthSource for SecurityState {
+    fn describe(&self, details: &mut NodeDetails) {
+        details.security_problem = self.security_warning();
+        details.accepts_plain_despite_tls = self.config.tls.is_some() && !self.config.needs_tls;
+    }
+
+    fn not_ready(&self) -> Option<String> {
+        self.security_not_ready()
+    }
+}

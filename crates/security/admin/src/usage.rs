@@ -1,0 +1,59 @@
+//! Collects what users take from all nodes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_control_plane::ClusterView;
+use cirrus_evaluator::Evaluators;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::security_request::Kind as Question;
+use cirrus_proto::v1::{GetUsageRequest, GetUsageResponse, Usage};
+use tokio::time::Instant;
+
+use crate::peers::SecurityPeers;
+use crate::usage_meter::{add, top};
+
+/// The time that is left for the answer after waiting for the nodes.
+const ANSWER_MARGIN: Duration = Duration::from_millis(500);
+
+/// Serves the requests for usage.
+pub struct UsageReporter {
+    cluster: Arc<ClusterView>,
+    evaluators: Arc<Evaluators>,
+    nodes: Arc<SecurityPeers>,
+}
+
+impl UsageReporter {
+    pub(crate) fn new(
+        cluster: &Arc<ClusterView>,
+        evaluators: &Arc<Evaluators>,
+        nodes: &Arc<SecurityPeers>,
+    ) -> Arc<Self> {
+        Arc::new(UsageReporter { cluster: cluster.clone(), evaluators: evaluators.clone(), nodes: nodes.clone() })
+    }
+
+    /// Returns what one user takes, or the largest and the busiest ones.
+    ///
+    /// # Errors
+    /// CHANGE_REFUSED at the first feature level.
+    pub async fn get_usage(&self, request: GetUsageRequest, deadline: Instant) -> Result<GetUsageResponse, Failure> {
+        self.cluster.check_has_history()?;
+        let (mut sums, mut response) = (BTreeMap::new(), GetUsageResponse::default());
+        for (node_id, answer) in
+            self.nodes.ask_security(Question::Usage(request.clone()), deadline - ANSWER_MARGIN).await
+        {
+            match answer {
+                Ok(answer) => answer.usage.iter().for_each(|usage| add(&mut sums, usage)),
+                Err(_) => response.unreachable_node_ids.push(node_id),
+            }
+        }
+        response.users = top(sums.into_values().collect());
+        if response.users.is_empty() && !request.user.is_empty() {
+            response.users.push(Usage { user: request.user, ..Usage::default() });
+        }
+        let policy = self.evaluators.rights().policy();
+        response.users.iter_mut().for_each(|usage| usage.quota = policy.quota(&usage.user).cloned());
+        Ok(response)
+    }
+}

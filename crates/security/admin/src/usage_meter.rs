@@ -1,0 +1,143 @@
+//! Measures what users have stored in the shards that this node leads.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_control_plane::{Cadence, Next, Router, Task};
+use cirrus_evaluator::Evaluators;
+use cirrus_platform::threads;
+use cirrus_proto::v1::Usage;
+use cirrus_proto::{CATALOG_SHARD, Failure};
+use cirrus_replication::Replication;
+use tokio::time::Instant;
+
+/// A shard is measured again after this many times as long as measuring took: for quotas, and for a request.
+const PAUSE_FACTORS: [u32; 2] = [200, 10];
+/// The same, at least.
+const PAUSES_MIN: [Duration; 2] = [Duration::from_secs(30), Duration::ZERO];
+/// Number of users that are reported for each measure.
+const TOP: usize = 20;
+
+/// A shard's last measurement.
+struct Measured {
+    term: u64,
+    /// The version of the quotas. Writes are only counted while the user has a quota.
+    version: u64,
+    at: Instant,
+    took: Duration,
+}
+
+/// Keeps the largest, the busiest, and the most refused users.
+pub(crate) fn top(mut users: Vec<Usage>) -> Vec<Usage> {
+    let measures: [fn(&Usage) -> f64; 4] = [
+        |user| user.stored_bytes as f64,
+        |user| user.cpu_percent,
+        |user| user.requests_per_second,
+        |user| user.refused_per_second,
+    ];
+    let mut kept = Vec::new();
+    for measure in measures {
+        users.sort_by(|a, b| measure(b).total_cmp(&measure(a)));
+        let count = users.iter().take(TOP).take_while(|user| measure(user) > 0.0).count();
+        kept.extend(users.drain(..count));
+    }
+    kept
+}
+
+pub(crate) fn add(sums: &mut BTreeMap<Bytes, Usage>, more: &Usage) {
+    let sum = sums.entry(more.user.clone()).or_insert_with(|| Usage { user: more.user.clone(), ..Usage::default() });
+    sum.stored_bytes += more.stored_bytes;
+    sum.requests_per_second += more.requests_per_second;
+    sum.cpu_percent += more.cpu_percent;
+    sum.refused_per_second += more.refused_per_second;
+}
+
+/// Knows what users take on this node.
+pub(crate) struct UsageMeter {
+    router: Arc<Router>,
+    replication: Arc<Replication>,
+    evaluators: Arc<Evaluators>,
+    measured: tokio::sync::Mutex<HashMap<u32, Measured>>,
+}
+
+impl UsageMeter {
+    pub(crate) fn new(router: &Arc<Router>, replication: &Arc<Replication>, evaluators: &Arc<Evaluators>) -> Arc<Self> {
+        Arc::new(UsageMeter {
+            router: router.clone(),
+            replication: replication.clone(),
+            evaluators: evaluators.clone(),
+            measured: tokio::sync::Mutex::default(),
+        })
+    }
+
+    async fn measure_shards(&self, is_asked: bool) -> Result<(), Failure> {
+        let (mut measured, mut shards) = (self.measured.lock().await, self.replication.shards());
+        shards.retain(|shard_id, shard| *shard_id != CATALOG_SHARD && shard.leads());
+        self.evaluators.stored().retain(|shard_id| shards.contains_key(&shard_id));
+        measured.retain(|shard_id, last| shards.get(shard_id).is_some_and(|shard| shard.term() == last.term));
+        let version = self.evaluators.rights().policy().stored().version;
+        for (shard_id, shard) in shards {
+            let is_recent = |last: &Measured| {
+                let soon = usize::from(is_asked || last.version != version);
+                last.at.elapsed() < (last.took * PAUSE_FACTORS[soon]).max(PAUSES_MIN[soon])
+            };
+            if !measured.get(&shard_id).is_some_and(is_recent) {
+                let (evaluators, term, began) = (self.evaluators.clone(), shard.term(), Instant::now());
+                threads::spawn_blocking(move || evaluators.stored().measure(&shard))
+                    .await
+                    .map_err(Failure::internal)??;
+                measured.insert(shard_id, Measured { term, version, at: Instant::now(), took: began.elapsed() });
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn local_usage(&self, only_user: &[u8]) -> Result<Vec<Usage>, Failure> {
+        self.measure_shards(true).await?;
+        let (mut sums, map) = (BTreeMap::new(), self.router.shard_map()?);
+        let is_wanted = |user: &[u8]| only_user.is_empty() || user == only_user;
+        self.evaluators
+            .shares()
+            .usage()
+            .iter()
+            .filter(|usage| is_wanted(&usage.user))
+            .for_each(|usage| add(&mut sums, usage));
+        let mut largest = std::collections::BinaryHeap::new();
+        self.evaluators.stored().visit(|shard_id, user, stored_bytes| {
+            // After a split, both shards have the data for a while.
+            if !is_wanted(user) || map.shard_of(&cirrus_proto::routing::key_of_user(user)) != shard_id {
+                return;
+            }
+            match sums.get_mut(user) {
+                Some(active) => active.stored_bytes = stored_bytes,
+                None => largest.push(std::cmp::Reverse((stored_bytes, user.clone()))),
+            }
+            if largest.len() > TOP {
+                largest.pop();
+            }
+        });
+        let idle = largest.into_iter().map(|std::cmp::Reverse((stored_bytes, user))| Usage {
+            user,
+            stored_bytes,
+            ..Usage::default()
+        });
+        Ok(top(sums.into_values().chain(idle).collect()))
+    }
+}
+
+/// Measures the shards while any quota needs it.
+pub(crate) struct Measuring(pub(crate) Arc<UsageMeter>);
+
+impl Task for Measuring {
+    const NAME: &str = "measuring what users have stored";
+    const CADENCE: Cadence = Cadence::every_ms(1000);
+
+    async fn run(&mut self) -> Result<Next, Failure> {
+        if self.0.evaluators.rights().policy().has_byte_quotas() {
+            self.0.measure_shards(false).await?;
+        }
+        Ok(Next::Period)
+    }
+}

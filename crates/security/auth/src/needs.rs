@@ -1,0 +1,92 @@
+//! Turns the rights that commands and queries state in their descriptions into the actions and resources of rules.
+
+use cirrus_kv::{Right, describe, describe_query};
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{Command, Query};
+use cirrus_proto::v1::{CallRequest, SqlDatabase};
+use cirrus_sql::text::{may_change_schema, script_may_change_schema};
+
+use crate::{Action, Resource};
+
+/// Decides about one need.
+pub type Check<'c> = &'c mut dyn FnMut(Action, Resource<'_>) -> Result<(), Failure>;
+
+/// Checks everything that a client's command needs.
+///
+/// # Errors
+/// The first error of `check`.
+pub fn of_command(command: &Command, check: Check<'_>) -> Result<(), Failure> {
+    describe(command).rights(&mut |right| of_right(right, check))
+}
+
+/// Checks everything that a client's query needs.
+///
+/// # Errors
+/// The first error of `check`.
+pub fn of_query(query: &Query, check: Check<'_>) -> Result<(), Failure> {
+    of_right(describe_query(query).right, check)
+}
+
+/// Checks what it takes to read databases with the caller's own SQL.
+///
+/// # Errors
+/// The first error of `check`.
+pub fn of_sql_query(databases: Resource<'_>, check: Check<'_>) -> Result<(), Failure> {
+    check(Action::Read, databases)?;
+    check(Action::Sql, databases)
+}
+
+fn of_right(right: Right<'_>, check: Check<'_>) -> Result<(), Failure> {
+    match right {
+        Right::ReadKey(key) => check(Action::Read, Resource::Key(key)),
+        Right::WriteKey(key) => check(Action::Write, Resource::Key(key)),
+        Right::ReadPrefix(prefix) => check(Action::Read, Resource::Prefix(prefix)),
+        Right::ReadDatabase(named) => check(Action::Read, database(named)?),
+        Right::WriteDatabase(named) => check(Action::Write, database(named)?),
+        Right::ListDatabases(dbname) => check(Action::Read, Resource::Databases(dbname)),
+        Right::QueryDatabase(named) => of_sql_query(database(named)?, check),
+        Right::QueryDatabases(dbname) => of_sql_query(Resource::Databases(dbname), check),
+        Right::SendSql { database: named, statements, are_scripts } => {
+            let resource = database(named)?;
+            check(Action::Sql, resource)?;
+
+            let is_ddl = if are_scripts { script_may_change_schema } else { may_change_schema };
+            if statements.iter().any(|statement| is_ddl(&statement.sql)) {
+                check(Action::Ddl, resource)?;
+            }
+            Ok(())
+        }
+        Right::ChangeTables(named) => check(Action::Ddl, database(named)?),
+        Right::Call { request, read_only } => of_call(request, read_only, check),
+        Right::Internal(what) => check(Action::Access, Resource::Request(what)),
+    }
+}
+
+fn of_call(call: &CallRequest, read_only: bool, check: Check<'_>) -> Result<(), Failure> {
+    // These show what the procedure reads and writes, or bring back code that was replaced for a reason.
+    if call.dry_run || call.trace || call.procedure.contains('@') {
+        check(Action::Upload, Resource::Request("a dry run, a trace, or a call to a chosen version"))?;
+    }
+    let mut keys = [&call.key].into_iter().chain(&call.more_keys);
+    keys.try_for_each(|key| check(Action::Call, Resource::Call { procedure: &call.procedure, key, read_only }))
+}
+
+/// Returns a request's database as a resource.
+///
+/// # Errors
+/// INVALID_FIELD if the request names none.
+pub fn database(database: Option<&SqlDatabase>) -> Result<Resource<'_>, Failure> {
+    cirrus_kv::named_database(database).map(|database| Resource::Database(&database.user, &database.dbname))
+}
+
+/// Returns the longest prefix that all keys with `start <= key < end` have. An empty `end` stands for no end.
+pub fn common_prefix<'k>(start: &'k [u8], end: &[u8]) -> &'k [u8] {
+    let shared = start.iter().zip(end).take_while(|(a, b)| a == b).count();
+    let (rest, end) = (&start[shared..], &end[shared..]);
+    let highest = |bytes: &[u8]| bytes.iter().take_while(|byte| **byte == u8::MAX).count();
+    match (rest, end) {
+        ([last, after @ ..], [next]) if last.checked_add(1) == Some(*next) => &start[..shared + 1 + highest(after)],
+        (_, []) if shared == 0 => &start[..highest(start)],
+        _ => &start[..shared],
+    }
+}

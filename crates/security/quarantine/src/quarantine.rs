@@ -1,0 +1,214 @@
+//! Runs users' code unless an incident blocks it, and records new incidents.
+
+use std::cell::Cell;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use cirrus_guarded_stack::Cause;
+use cirrus_platform::SystemClock;
+use cirrus_proto::internal::v1::{CallerKind, Incident};
+use cirrus_proto::{Failure, Reason};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::incidents::Incidents;
+use crate::suspect::{Suspect, printable};
+
+type FaultPlan = fn(&Suspect<'_>) -> bool;
+type Listener = Box<dyn Fn(&Incident) + Send>;
+
+thread_local! {
+    static SIMULATED_FAULTS: Cell<Option<FaultPlan>> = const { Cell::new(None) };
+}
+
+/// Makes work on this thread count as crashed, without running it, if `crashes` returns true. Only simulations and tests call this.
+pub fn simulate_faults(crashes: FaultPlan) {
+    SIMULATED_FAULTS.set(Some(crashes));
+}
+
+/// Something that users' code borrows, and that an abort may leave half changed.
+pub trait Leak {
+    /// Forgets virtual machines and connections without dropping them, so that later work gets new ones.
+    fn leak(&mut self);
+}
+
+/// What a quarantine must know about its node.
+pub struct QuarantineSettings {
+    /// The node's id.
+    pub node_id: u64,
+    /// Whether users can be erased. Incidents then do not name them.
+    pub encrypts: bool,
+    /// Dates the incidents.
+    pub clock: SystemClock,
+}
+
+/// One node's view of the quarantine.
+pub struct Quarantine {
+    settings: QuarantineSettings,
+    incidents: watch::Sender<Incidents>,
+    /// Saves requests the lock of `incidents` in the usual case.
+    has_active: AtomicBool,
+    /// Whether code was aborted in this process, which must therefore restart.
+    is_tainted: watch::Sender<bool>,
+    listeners: Mutex<Vec<Listener>>,
+    gauge: metrics::Gauge,
+}
+
+impl Quarantine {
+    /// Creates a quarantine without incidents.
+    pub fn new(settings: QuarantineSettings) -> Quarantine {
+        metrics::describe_gauge!("cirrus_quarantine_incidents", "Incidents of users' code that have not been lifted.");
+        Quarantine {
+            settings,
+            incidents: watch::Sender::default(),
+            has_active: AtomicBool::new(false),
+            is_tainted: watch::Sender::new(false),
+            listeners: Mutex::default(),
+            gauge: metrics::gauge!("cirrus_quarantine_incidents"),
+        }
+    }
+
+    /// Runs work that owns its virtual machines and connections.
+    ///
+    /// # Errors
+    /// QUARANTINED if the work is blocked, or was aborted. Whatever it has written must then be discarded.
+    pub fn run<R>(&self, suspect: &Suspect<'_>, work: impl FnOnce() -> R) -> Result<R, Failure> {
+        self.check(suspect)?;
+        self.supervise(suspect, work)
+    }
+
+    /// Like [`Self::run`], with the same errors, for work that borrows them from `state`.
+    #[inline]
+    pub fn run_with<S: Leak, R>(
+        &self,
+        suspect: &Suspect<'_>,
+        state: &mut S,
+        work: impl FnOnce(&mut S) -> R,
+    ) -> Result<R, Failure> {
+        self.check(suspect)?;
+        let outcome = self.supervise(suspect, || work(state));
+        if outcome.is_err() {
+            state.leak();
+        }
+        outcome
+    }
+
+    /// The first half of [`Self::run`], for callers that must tell a refusal from an abort.
+    ///
+    /// # Errors
+    /// QUARANTINED if the work is blocked.
+    pub fn check(&self, suspect: &Suspect<'_>) -> Result<(), Failure> {
+        if !self.has_active.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let code = suspect.code.name();
+        if self.incidents.borrow().active().all(|incident| incident.code != code) {
+            return Ok(());
+        }
+
+        let fingerprints = suspect.fingerprints();
+        match self.incidents.borrow().blocking(&fingerprints) {
+            Some(incident) => Err(quarantined(incident)),
+            None => Ok(()),
+        }
+    }
+
+    /// The second half of [`Self::run`].
+    ///
+    /// # Errors
+    /// QUARANTINED if the work was aborted.
+    #[inline]
+    pub fn supervise<R>(&self, suspect: &Suspect<'_>, work: impl FnOnce() -> R) -> Result<R, Failure> {
+        if SIMULATED_FAULTS.get().is_some_and(|crashes| crashes(suspect)) {
+            return Err(self.record(suspect, Cause::Fault { signal: "SIGSEGV" }));
+        }
+
+        let failure = OnceLock::new();
+        let report = |cause| {
+            failure.get_or_init(|| self.record(suspect, cause));
+        };
+        let outcome = cirrus_guarded_stack::supervise(&report, work);
+        outcome.map_err(|_| failure.into_inner().expect("work is reported before it is aborted"))
+    }
+
+    /// Runs on the watchdog's thread, while the suspect's thread waits. Returns the request's answer.
+    #[cold]
+    fn record(&self, suspect: &Suspect<'_>, cause: Cause) -> Failure {
+        // Copies of a request may have begun on many threads before the first one was aborted.
+        if *self.is_tainted.borrow()
+            && let Err(failure) = self.check(suspect)
+        {
+            return failure;
+        }
+
+        let incident = self.new_incident(suspect, cause);
+        self.change(|incidents| incidents.merge([incident.clone()]));
+        for listener in self.listeners.lock().iter() {
+            listener(&incident);
+        }
+        self.is_tainted.send_replace(true);
+        quarantined(&incident)
+    }
+
+    fn new_incident(&self, suspect: &Suspect<'_>, cause: Cause) -> Incident {
+        let names_users = !self.settings.encrypts;
+        let caller = suspect.caller.filter(|caller| names_users || caller.kind() != CallerKind::Jwt);
+        // Whatever the clocks say, a new incident must not be the first to be forgotten.
+        let latest_ms = self.incidents.borrow().all().last().map_or(0, |latest| latest.at_ms);
+        Incident {
+            id: format!("{:016x}", rand::random::<u64>()),
+            node_id: self.settings.node_id,
+            at_ms: self.settings.clock.now_ms().max(latest_ms + 1),
+            code: suspect.code.name(),
+            cause: cause.to_string(),
+            caller: caller.map(|caller| printable(&caller.name)).unwrap_or_default(),
+            user: if names_users { printable(suspect.user) } else { String::new() },
+            fingerprints: Some(suspect.fingerprints()),
+            is_lifted: false,
+        }
+    }
+
+    /// Edits the incidents, and wakes the subscribers if they have changed.
+    pub fn change(&self, edit: impl FnOnce(&mut Incidents)) {
+        self.incidents.send_if_modified(|incidents| {
+            let before = incidents.clone();
+            edit(incidents);
+
+            let active = incidents.active().count();
+            self.has_active.store(active > 0, Ordering::Release);
+            self.gauge.set(active as f64);
+            *incidents != before
+        });
+    }
+
+    /// Returns the current incidents.
+    pub fn incidents(&self) -> Incidents {
+        self.incidents.borrow().clone()
+    }
+
+    /// Returns a receiver that wakes when the incidents change.
+    pub fn subscribe(&self) -> watch::Receiver<Incidents> {
+        self.incidents.subscribe()
+    }
+
+    /// Calls `listener` for each incident in this process, before its request fails. It must return within a second, and must not need
+    /// the runtime or the log, either of which the interrupted thread may be holding.
+    pub fn on_incident(&self, listener: impl Fn(&Incident) + Send + 'static) {
+        self.listeners.lock().push(Box::new(listener));
+    }
+
+    /// Waits until code has been aborted in this process.
+    pub async fn tainted(&self) {
+        self.is_tainted.subscribe().wait_for(|is_tainted| *is_tainted).await.expect("the sender is borrowed");
+    }
+}
+
+/// Names neither the caller nor the user, who may be somebody else.
+fn quarantined(incident: &Incident) -> Failure {
+    let Incident { id, code, cause, .. } = incident;
+    let message = format!(
+        "{code} has {cause}, so this request is quarantined, and has changed nothing. \
+         An operator can allow it again with `cirrus cluster lift {id}`"
+    );
+    Failure::new(Reason::Quarantined, message).with("incident", id)
+}

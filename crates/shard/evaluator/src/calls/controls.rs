@@ -1,0 +1,121 @@
+//! Lists this node's running calls, and kills calls.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use cirrus_lua::CallControl;
+use cirrus_proto::v1::RunningCall;
+use cirrus_proto::{Failure, ShardMap};
+use parking_lot::Mutex;
+
+/// Identifies one of a node's Luau runtimes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum RuntimeId {
+    /// The runtime of this shard's executor.
+    Shard(u32),
+    /// A runtime for read-only calls.
+    Reader(u32),
+}
+
+/// The [`CallControl`]s of this node's runtimes.
+#[derive(Default)]
+pub(crate) struct CallControls(Mutex<HashMap<RuntimeId, Arc<CallControl>>>);
+
+impl CallControls {
+    pub(crate) fn register(&self, runtime: RuntimeId, control: Arc<CallControl>) {
+        let mut controls = self.0.lock();
+        // Nobody else has the control of a runtime that was dropped.
+        controls.retain(|_, control| Arc::strong_count(control) > 1);
+        controls.insert(runtime, control);
+    }
+
+    pub(crate) fn running(&self, node_id: u64, map: &ShardMap) -> Vec<RunningCall> {
+        let controls = self.0.lock();
+        let running = controls.iter().filter_map(|(&runtime, control)| Some((runtime, control.running()?)));
+        let calls = running.map(|(runtime, call)| RunningCall {
+            call_id: CallId { node_id, runtime, sequence: call.sequence }.to_string(),
+            node_id,
+            shard_id: match runtime {
+                RuntimeId::Shard(shard_id) => shard_id,
+                RuntimeId::Reader(_) => map.shard_of(&call.key),
+            },
+            procedure: format!("{}.{}", call.library, call.function),
+            library_version: call.version,
+            key: call.key,
+            running_us: call.began.elapsed().as_micros() as u64,
+        });
+        calls.collect()
+    }
+
+    pub(crate) fn kill(&self, id: &CallId) -> bool {
+        self.0.lock().get(&id.runtime).is_some_and(|control| control.kill(id.sequence))
+    }
+}
+
+/// Identifies a call in the cluster. Whenever a node starts, it numbers its calls from a new random value, so that an id from before a
+/// restart does not match a new call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CallId {
+    node_id: u64,
+    runtime: RuntimeId,
+    sequence: u64,
+}
+
+/// For example "1-5-9f" for a call in the runtime of node 1's shard 5, and "1-r5-9f" for one in its runtime 5 for read-only calls.
+impl std::fmt::Display for CallId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (kind, number) = match self.runtime {
+            RuntimeId::Shard(shard_id) => ("", shard_id),
+            RuntimeId::Reader(number) => ("r", number),
+        };
+        write!(f, "{}-{kind}{number}-{:x}", self.node_id, self.sequence)
+    }
+}
+
+impl CallId {
+    /// Returns the id of the node that runs the call.
+    pub fn node_id(&self) -> u64 {
+        self.node_id
+    }
+
+    /// Parses an id from a list of running calls.
+    ///
+    /// # Errors
+    /// INVALID_FIELD.
+    pub fn parse(text: &str) -> Result<Self, Failure> {
+        let mut parts = text.split('-');
+        let parsed = (|| {
+            let node_id = parts.next()?.parse().ok()?;
+            let runtime = parts.next()?;
+            let runtime = match runtime.strip_prefix('r') {
+                Some(number) => RuntimeId::Reader(number.parse().ok()?),
+                None => RuntimeId::Shard(runtime.parse().ok()?),
+            };
+            let id = CallId { node_id, runtime, sequence: u64::from_str_radix(parts.next()?, 16).ok()? };
+            parts.next().is_none().then_some(id)
+        })();
+        parsed.ok_or_else(|| {
+            let text: String = text.chars().take(64).collect();
+            Failure::invalid_field("call_id", format!("{text:?} is not what ListRunningCalls answers"))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_reads_as_it_was_written() {
+        for id in [
+            CallId { node_id: 1, runtime: RuntimeId::Shard(0), sequence: 0 },
+            CallId { node_id: 1, runtime: RuntimeId::Reader(3), sequence: 7 },
+            CallId { node_id: u64::MAX, runtime: RuntimeId::Shard(u32::MAX), sequence: u64::MAX },
+        ] {
+            assert_eq!(CallId::parse(&id.to_string()), Ok(id));
+        }
+        for text in ["", "1-2", "1-2-x", "1-2-3-4", "a-2-3", "1-4294967296-3", "1-2-10000000000000000"] {
+            assert!(CallId::parse(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Checks the handlers that a call names when it sets a timer or sends a message.
+
+use std::fmt;
+use std::time::Duration;
+
+use cirrus_lua::{Handlers, check_trigger};
+use cirrus_proto::name::ProcedureName;
+use cirrus_proto::v1::Trigger;
+use cirrus_proto::{Failure, Reason};
+
+use super::library_scope::LibraryScope;
+use crate::catalog::{self, CatalogHandle};
+
+/// The handlers in this node's catalog, as one running call may use them.
+pub(super) struct CatalogHandlers<'a> {
+    pub(super) catalog: &'a CatalogHandle,
+    /// `None` if the cluster checks no rights.
+    pub(super) scope: Option<&'a LibraryScope<'a>>,
+}
+
+impl fmt::Debug for CatalogHandlers<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("the handlers in the catalog")
+    }
+}
+
+impl Handlers for CatalogHandlers<'_> {
+    fn check_feature_level(&self) -> Result<(), Failure> {
+        catalog::check_level_has_timers(self.catalog.feature_level())
+    }
+
+    fn check(&self, trigger: Trigger, procedure: &str, key: &[u8]) -> Result<(), Failure> {
+        self.check_feature_level()?;
+        self.scope.map_or(Ok(()), |scope| scope.check_handler(procedure, key))?;
+        let name = ProcedureName::parse(procedure)?;
+        // The running call has already waited for the catalog that its shard requires.
+        let runnable = self.catalog.runnable(&name, key, 0, Duration::ZERO)?.runnable;
+        if !runnable.exports(name.function) {
+            let text = format!("library {} exports no function {:?}", name.library, name.function);
+            return Err(Failure::new(Reason::FunctionNotFound, text));
+        }
+        check_trigger(procedure, runnable.declaration(name.function), trigger)
+    }
+}

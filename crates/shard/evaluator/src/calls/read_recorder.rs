@@ -1,0 +1,141 @@
+//! Notes what a read-only call reads, so that a live query knows which changes concern it.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use cirrus_kv::transactions::{Footprint, Reach};
+use cirrus_lua::KeyScope;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{KeyRange, ReadSet};
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::SqlDatabase;
+
+/// Maximum number of users whose data a live query may read. A [`ReadSet`] names one more at most, which shows that there were too many.
+pub const READ_USERS_MAX: usize = 256;
+/// Beyond this size, a key or a database stands for all data of its user.
+const BYTES_MAX: usize = 64 << 10;
+const ENTRY_BYTES: usize = 32;
+/// Beyond this number, the last range grows.
+const RANGES_MAX: usize = READ_USERS_MAX;
+
+/// What a call has read so far. It may name more, but never less.
+#[derive(Default)]
+pub(super) struct Reads {
+    keys: BTreeSet<Bytes>,
+    users: BTreeSet<Bytes>,
+    ranges: Vec<KeyRange>,
+    databases: Vec<SqlDatabase>,
+    bytes: usize,
+}
+
+impl Reads {
+    pub(super) fn into_message(self) -> ReadSet {
+        let Reads { keys, users, ranges, databases, .. } = self;
+        ReadSet { keys: keys.into_iter().collect(), users: users.into_iter().collect(), ranges, databases }
+    }
+
+    fn has_room(&mut self, bytes: usize) -> bool {
+        self.bytes += bytes + ENTRY_BYTES;
+        self.bytes <= BYTES_MAX
+    }
+
+    fn add_user(&mut self, user: &[u8]) {
+        if self.users.len() <= READ_USERS_MAX && !self.users.contains(user) {
+            self.users.insert(Bytes::copy_from_slice(user));
+        }
+    }
+
+    fn add_key(&mut self, key: &[u8]) {
+        match self.keys.contains(key) {
+            true => {}
+            false if self.has_room(key.len()) => drop(self.keys.insert(Bytes::copy_from_slice(key))),
+            false => self.add_user(routing_key(key)),
+        }
+    }
+
+    fn add_database(&mut self, database: &SqlDatabase) {
+        match self.databases.contains(database) {
+            true => {}
+            false if self.has_room(database.user.len() + database.dbname.len()) => {
+                self.databases.push(database.clone())
+            }
+            false => self.add_user(&database.user),
+        }
+    }
+
+    fn add_range(&mut self, start: &[u8], end: &[u8]) {
+        let ends_within = |range: &KeyRange| range.end.is_empty() || !end.is_empty() && end <= &range.end[..];
+        if self.ranges.iter().any(|range| &range.start[..] <= start && ends_within(range)) {
+            return;
+        }
+        let mut range = KeyRange { start: Bytes::copy_from_slice(start), end: Bytes::copy_from_slice(end) };
+        let is_full = self.ranges.len() == RANGES_MAX || !self.has_room(start.len() + end.len());
+        if let Some(last) = self.ranges.pop_if(|_| is_full) {
+            range.end = if ends_within(&last) { last.end } else { range.end };
+            range.start = range.start.min(last.start);
+        }
+        self.ranges.push(range);
+    }
+}
+
+/// A scope that notes all reads that another one allows.
+pub(super) struct ReadRecorder<'a> {
+    pub(super) scope: &'a dyn KeyScope,
+    pub(super) reads: &'a RefCell<Reads>,
+}
+
+impl KeyScope for ReadRecorder<'_> {
+    fn check(&self, key: &[u8]) -> Result<(), Failure> {
+        self.scope.check(key).map(|()| self.reads.borrow_mut().add_key(key))
+    }
+
+    fn check_write(&self, key: &[u8]) -> Result<(), Failure> {
+        self.scope.check_write(key)
+    }
+
+    fn reach(&self) -> Reach<'_> {
+        self.scope.reach()
+    }
+
+    fn check_scan(&self, start: &[u8], end: Option<&[u8]>) -> Result<(), Failure> {
+        self.scope.check_scan(start, end)?;
+        let mut reads = self.reads.borrow_mut();
+        match self.scope.reach() {
+            Reach::Users(users) if Footprint::of_scan(start, end).has_range => {
+                users.iter().for_each(|user| reads.add_user(user))
+            }
+            _ => reads.add_range(start, end.unwrap_or_default()),
+        }
+        Ok(())
+    }
+
+    fn shows(&self, key: &[u8]) -> bool {
+        self.scope.shows(key)
+    }
+
+    fn check_stash(&self) -> Result<(), Failure> {
+        self.scope.check_stash()
+    }
+
+    fn check_database(&self, database: &SqlDatabase, writes: bool) -> Result<(), Failure> {
+        self.scope.check_database(database, writes).map(|()| self.reads.borrow_mut().add_database(database))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_does_not_fit_is_still_covered() {
+        let mut reads = Reads::default();
+        (0..10_000).for_each(|number| reads.add_key(format!("{{ada}}{number}").as_bytes()));
+        reads.add_range(b"m", b"n");
+        reads.add_range(b"m5", b"n");
+        reads.add_range(b"c", b"d");
+        let ReadSet { keys, users, ranges, .. } = reads.into_message();
+        assert!(keys.len() < 2000 && users == ["ada"]);
+        assert_eq!(ranges, [KeyRange { start: "c".into(), end: "n".into() }]);
+    }
+}

@@ -1,0 +1,48 @@
+//! Stores the latest events, which tell operators how the layout and the backups have changed.
+//!
+//! | key | value |
+//! | --- | --- |
+//! | `event/` + the event's number modulo [`EVENTS_KEPT`], big-endian | `ClusterEvent` |
+//! | `last-event` | the last event's number, as a protobuf `UInt64Value` |
+
+use bytes::Bytes;
+use cirrus_kv::{Transaction, View};
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::Table;
+use cirrus_proto::v1::ClusterEvent;
+use prost::Message as _;
+
+use super::reads::{Committed, Reads, decode};
+
+const LAST_EVENT_KEY: &[u8] = b"last-event";
+const EVENT_PREFIX: &[u8] = b"event/";
+const EVENTS_KEPT: u64 = 1000;
+const EVENT_CHARACTERS_MAX: usize = 500;
+
+/// Returns the kept events, from the oldest to the latest.
+///
+/// # Errors
+/// INTERNAL if the stored data is unreadable.
+pub fn events(view: &dyn View) -> Result<Vec<ClusterEvent>, Failure> {
+    let stored = Committed(view).entries(EVENT_PREFIX)?.into_iter();
+    let mut events: Vec<ClusterEvent> = stored.map(|(_, value)| decode("event", value)).collect::<Result<_, _>>()?;
+    events.sort_by_key(|event| event.number);
+    Ok(events)
+}
+
+/// Adds events. Each one replaces the oldest, once [`EVENTS_KEPT`] are stored.
+pub(super) fn record(texts: &[String], transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    if texts.is_empty() {
+        return Ok(());
+    }
+    let mut number: u64 = decode("last event", Reads::get(transaction, LAST_EVENT_KEY)?.unwrap_or_default())?;
+    for text in texts {
+        number += 1;
+        let text = text.chars().take(EVENT_CHARACTERS_MAX).collect();
+        let event = ClusterEvent { number, at_ms: transaction.head().clock_ms, text };
+        let key = [EVENT_PREFIX, &(number % EVENTS_KEPT).to_be_bytes()].concat();
+        transaction.write(Table::Catalog, key.into(), event.encode_to_vec().into())?;
+    }
+    transaction.write(Table::Catalog, Bytes::from_static(LAST_EVENT_KEY), number.encode_to_vec().into())?;
+    Ok(())
+}

@@ -1,0 +1,72 @@
+//! Gives procedures access to databases.
+
+use std::time::Duration;
+
+use cirrus_kv::Transaction;
+use cirrus_lua::{SqlDatabases, SqlOutcome, SqlRequest};
+use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::{Failure, Reason};
+use cirrus_sql::Spent;
+
+use super::SqlCommands;
+use super::commands::{RunOptions, Schemas, SchemasByDbname};
+use super::metrics::{Owner, RequestKind};
+
+/// Gives one call access to its shard's databases.
+pub(crate) struct CallDatabases<'a> {
+    sql: &'a mut SqlCommands,
+    /// Resources that the call's earlier requests used. Only the time for schema upgrades is set: it is not charged to the call, but has
+    /// its own limit.
+    spent: Spent,
+    was_used: bool,
+}
+
+impl<'a> CallDatabases<'a> {
+    pub(crate) fn new(sql: &'a mut SqlCommands) -> Self {
+        CallDatabases { sql, spent: Spent::default(), was_used: false }
+    }
+
+    /// Whether the call used any database.
+    pub(crate) fn was_used(&self) -> bool {
+        self.was_used
+    }
+}
+
+impl SqlDatabases for CallDatabases<'_> {
+    fn run(&mut self, transaction: &mut Transaction<'_>, request: SqlRequest<'_>) -> SqlOutcome {
+        self.was_used = true;
+        let options = RunOptions {
+            kind: RequestKind::Call,
+            distinct_columns: true,
+            read_only: request.read_only,
+            cpu: Some(request.cpu),
+            spent: self.spent,
+            killed: Some(request.killed),
+            ..RunOptions::default()
+        };
+        let results = self.sql.run(Some(request.database), request.statements, options, transaction);
+        let upgrade = self.sql.spent().upgrade;
+        self.spent.upgrade += upgrade;
+        let calls_time = request.cpu < Duration::from_millis(self.sql.limits().cpu_ms);
+        let results = results.map_err(|failure| match failure.reason {
+            Reason::SqlTimeout if calls_time => Failure { reason: Reason::CallTimeout, ..failure },
+            _ => failure,
+        });
+        SqlOutcome { results, upgrade }
+    }
+}
+
+/// Creates databases with these schemas, for testing procedures on in-memory shards, without a cluster.
+pub fn databases_in_memory(schemas: SchemasByDbname) -> Box<dyn SqlDatabases> {
+    struct InMemory(SqlCommands);
+
+    impl SqlDatabases for InMemory {
+        fn run(&mut self, transaction: &mut Transaction<'_>, request: SqlRequest<'_>) -> SqlOutcome {
+            CallDatabases::new(&mut self.0).run(transaction, request)
+        }
+    }
+    Box::new(InMemory(SqlCommands::new(Owner::Queries, SqlLimits::DEFAULT, Schemas::Fixed(schemas))))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,104 @@
+//! One turn of a schedule. If one of its calls (a tick) is due, runs it, and records the run in the same transaction.
+
+use cirrus_kv::Transaction;
+use cirrus_kv::schedules::{self, Next, Tick};
+use cirrus_proto::Reason;
+use cirrus_proto::internal::v1::{RunSchedule, ScheduleTurn, reply};
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::{Schedule, ScheduleRun};
+use cirrus_quarantine::{Code, Suspect};
+use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
+
+use super::{ShardEvaluator, evaluated};
+use crate::catalog::CATALOG_WAIT;
+
+impl ShardEvaluator {
+    /// Runs the schedule's due tick. If the schedule no longer exists and the request has `forget` set, deletes its progress.
+    ///
+    /// The catalog lists the schedules, but a node's replica of it may lag. With an outdated replica, a leader could mistake a new schedule
+    /// for a deleted one, or run a deleted schedule again. Therefore, when a shard records a schedule's first run, or forgets a schedule,
+    /// it also stores the catalog index that it used, and later leaders wait until their catalog is at least as new.
+    pub(super) fn run_schedule(
+        &mut self,
+        request: &RunSchedule,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Result<Evaluated, Stopped> {
+        if thread == ThreadKind::Shared {
+            return Err(Deferral::OwnThread.into());
+        }
+        transaction.require_catalog(request.catalog_index);
+        let required = transaction.head().catalog_index;
+        let slots = self.catalog.slots_of(self.shard_id, transaction.head())?;
+        let (schedule, catalog_index) = self.catalog.schedule(&request.name, slots, required, CATALOG_WAIT)?;
+        let Some(schedule) = schedule else {
+            // The schedule was deleted while this command waited. Keep its progress, since the request that deletes the schedule removes
+            // and returns it.
+            if !request.forget {
+                return Ok(turn(ScheduleTurn::default(), None));
+            }
+            let forgotten = schedules::forget(transaction, &request.name)?;
+            if forgotten.is_some() {
+                transaction.require_catalog(catalog_index);
+            }
+            return Ok(turn(ScheduleTurn { forgotten, ..Default::default() }, None));
+        };
+        let progress = schedules::progress_in(transaction, &schedule)?;
+        let Next::Run(tick) = schedules::next(&schedule, progress.as_ref(), transaction.now_ms()) else {
+            return Ok(turn(ScheduleTurn::default(), None));
+        };
+        if progress.is_none() {
+            transaction.require_catalog(catalog_index);
+        }
+        let run = self.run_tick(&schedule, tick, transaction)?;
+        let procedure = run.failure.is_none().then(|| (schedule.procedure.clone(), run.library_version));
+        let run = schedules::record(transaction, &schedule, progress, tick, run);
+        Ok(turn(ScheduleTurn { run: Some(run), skipped: tick.skipped, ..Default::default() }, procedure))
+    }
+
+    /// Calls the procedure. Returns an error only for problems on this node, so that the tick is retried. Errors from the procedure or the
+    /// catalog are the tick's outcome.
+    fn run_tick(
+        &mut self,
+        schedule: &Schedule,
+        tick: Tick,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<ScheduleRun, Stopped> {
+        let before = transaction.savepoint();
+        let suspect =
+            Suspect { code: Code::Handler(&schedule.procedure), caller: None, user: routing_key(&schedule.key) };
+        // After an abort nothing can be written, so the tick is retried. It is then refused, which is its outcome.
+        let ticked = match self.quarantine.check(&suspect) {
+            Ok(()) => {
+                self.supervised(&suspect, |this| this.calls.tick((schedule, tick), transaction, &mut this.sql))?
+            }
+            Err(refusal) => Err(refusal.into()),
+        };
+
+        let (library_version, outcome) = match ticked {
+            Ok(ended) => ended,
+            Err(Stopped::Failed(failure)) if !matches!(failure.reason, Reason::NotReady | Reason::Internal) => {
+                (0, Err(failure))
+            }
+            Err(stopped) => return Err(stopped),
+        };
+        let run = ScheduleRun {
+            tick: tick.number,
+            due_at_ms: tick.due_at_ms,
+            ran_at_ms: transaction.now_ms(),
+            library_version,
+            ..Default::default()
+        };
+        Ok(match outcome {
+            Ok(response) => ScheduleRun { result: response.value, ..run },
+            Err(failure) => {
+                transaction.rollback_to(before);
+                ScheduleRun { failure: Some(failure.into()), ..run }
+            }
+        })
+    }
+}
+
+fn turn(turn: ScheduleTurn, procedure: Option<(String, u64)>) -> Evaluated {
+    Evaluated { procedure, ..evaluated(reply::Kind::ScheduleTurn(turn)) }
+}

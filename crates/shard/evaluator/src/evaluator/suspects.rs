@@ -1,0 +1,23 @@
+//! Finds the users' code in a command, for the quarantine.
+
+use cirrus_kv::has_sql;
+use cirrus_proto::internal::v1::Command;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_quarantine::{Code, Suspect};
+
+use crate::shares::Claim;
+
+/// Returns `None` if the command runs no users' code, or if only its evaluation finds out which, as for timers, schedules and scripts.
+#[inline]
+pub(super) fn of_command(command: &Command) -> Option<Suspect<'_>> {
+    let code = match command.kind.as_ref()? {
+        Kind::Call(request) => Code::Call(request),
+        Kind::ReadCall(read) => Code::Call(read.request.as_ref()?),
+        Kind::SqlExecute(execute) => Code::Sql(&execute.request.as_ref()?.statements),
+        Kind::Batch(batch) if has_sql(batch) => Code::Sql(&[]),
+        Kind::SqlUpgrade(upgrade) => Code::Upgrade(&upgrade.database.as_ref()?.dbname),
+        Kind::UploadLibrary(request) => return Some(Suspect::definition(&request.source)),
+        _ => return None,
+    };
+    Some(Claim::of_command(command).suspect(code))
+}

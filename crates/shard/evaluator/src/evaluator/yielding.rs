@@ -1,0 +1,164 @@
+//! Lets slow SQL yield to other commands. Its statements then run on a snapshot, and the command is evaluated again with their outcomes
+//! ([decision 65](../../../../../docs/decisions/0065-slow-commands-yield.md)).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_kv::{Transaction, has_sql};
+use cirrus_platform::threads;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, SqlUpgrade};
+use cirrus_proto::limits::SqlLimits;
+use cirrus_quarantine::Quarantine;
+use cirrus_replication::{Attempt, Deferral, Outcome, Preparation};
+use cirrus_sql::{DatabaseId, Prepared};
+use parking_lot::Mutex;
+
+use super::{ShardEvaluator, suspects};
+use crate::catalog::CatalogHandle;
+use crate::databases::{CallUpgrades, Schemas, SqlCommands, database_message};
+use crate::shares::{Claim, Shares};
+
+/// How long a command's statements may hold up its shard.
+const SLICE: Duration = Duration::from_millis(20);
+
+/// In a simulation, work takes no time. There, one of this many slices ends at once, and the others never do.
+const SIMULATED_YIELD_INTERVAL: u64 = 4;
+
+/// What an evaluator needs to let commands yield.
+#[derive(Default)]
+pub(super) struct Yielding {
+    /// Where a preparation puts its result, just before its command is evaluated again.
+    delivered: Arc<Mutex<PreparedSql>>,
+    /// Number of slices so far.
+    slices: u64,
+}
+
+#[derive(Default)]
+struct PreparedSql {
+    outcomes: Option<Prepared>,
+    /// For a call: the database whose upgrade is slow.
+    upgraded: Option<DatabaseId>,
+}
+
+/// Runs a command's statements, and charges their time.
+struct SqlPreparation {
+    command: Arc<Command>,
+    limits: SqlLimits,
+    catalog: Arc<CatalogHandle>,
+    shares: Arc<Shares>,
+    quarantine: Arc<Quarantine>,
+    result: PreparedSql,
+    deliver_to: Arc<Mutex<PreparedSql>>,
+}
+
+/// Whether all of a command's slow work is SQL.
+pub(super) fn may_yield(command: &Command) -> bool {
+    match &command.kind {
+        Some(Kind::Batch(batch)) => has_sql(batch),
+        kind => matches!(kind, Some(Kind::SqlExecute(_) | Kind::SqlUpgrade(_))),
+    }
+}
+
+impl Yielding {
+    /// Returns how long the next command's SQL may run before it yields.
+    fn next_slice(&mut self, attempt: Attempt) -> Option<Duration> {
+        if !attempt.may_yield {
+            return None;
+        }
+        self.slices += 1;
+        if threads::are_simulated() {
+            return self.slices.is_multiple_of(SIMULATED_YIELD_INTERVAL).then_some(Duration::ZERO);
+        }
+        Some(SLICE)
+    }
+
+    fn take_prepared(&self, attempt: Attempt) -> PreparedSql {
+        if attempt.is_prepared { std::mem::take(&mut self.delivered.lock()) } else { PreparedSql::default() }
+    }
+}
+
+impl ShardEvaluator {
+    /// Evaluates a command for which [`may_yield`] holds.
+    pub(super) fn run_in_slice(
+        &mut self,
+        command: &Arc<Command>,
+        transaction: &mut Transaction<'_>,
+        attempt: Attempt,
+    ) -> Outcome {
+        let slice = self.yielding.next_slice(attempt);
+        let prepared = self.yielding.take_prepared(attempt);
+        self.sql.databases()?.begin_command(slice, prepared.outcomes);
+        let outcome = self.run_guarded(command, transaction, attempt);
+
+        let databases = self.sql.databases()?;
+        let has_yielded = databases.has_yielded();
+        databases.begin_command(None, None);
+        if has_yielded { Err(self.preparation(command, None).into()) } else { outcome }
+    }
+
+    /// Evaluates a call, which yields only to let a slow upgrade of a database run.
+    pub(super) fn run_call(
+        &mut self,
+        command: &Arc<Command>,
+        transaction: &mut Transaction<'_>,
+        attempt: Attempt,
+    ) -> Outcome {
+        let slice = self.yielding.next_slice(attempt);
+        let PreparedSql { outcomes, upgraded } = self.yielding.take_prepared(attempt);
+        self.sql.call_upgrades = Some(CallUpgrades { slice, prepared: upgraded.zip(outcomes), slow: None });
+        let outcome = self.run_guarded(command, transaction, attempt);
+
+        match self.sql.call_upgrades.take().and_then(|upgrades| upgrades.slow) {
+            Some(database) => Err(self.preparation(command, Some(database)).into()),
+            None => outcome,
+        }
+    }
+
+    fn preparation(&self, command: &Arc<Command>, upgraded: Option<DatabaseId>) -> Deferral {
+        Deferral::Preparation(Box::new(SqlPreparation {
+            command: command.clone(),
+            limits: *self.sql.limits(),
+            catalog: self.catalog.clone(),
+            shares: self.shares.clone(),
+            quarantine: self.quarantine.clone(),
+            result: PreparedSql { outcomes: None, upgraded },
+            deliver_to: self.yielding.delivered.clone(),
+        }))
+    }
+}
+
+impl SqlPreparation {
+    fn record_outcomes(&self, transaction: &mut Transaction<'_>) -> Result<Prepared, Failure> {
+        let mut sql = SqlCommands::for_preparation(self.limits, Schemas::Catalog(self.catalog.clone()));
+        sql.databases()?.begin_preparing();
+
+        // A statement's failure is among the outcomes. Any other one occurs again when the command is evaluated.
+        let _ = match &self.command.kind {
+            Some(Kind::Batch(batch)) => sql.batch(batch, transaction),
+            Some(Kind::SqlExecute(execute)) => sql.execute(execute, transaction),
+            Some(Kind::SqlUpgrade(upgrade)) => sql.upgrade(upgrade, transaction),
+            _ => {
+                let database = self.result.upgraded.as_ref().map(database_message);
+                sql.upgrade(&SqlUpgrade { database, is_rollout: false }, transaction)
+            }
+        };
+        Ok(sql.databases()?.take_prepared())
+    }
+}
+
+impl Preparation for SqlPreparation {
+    fn run(&mut self, transaction: &mut Transaction<'_>) {
+        let claim = Claim::of_command(&self.command);
+        let suspect = suspects::of_command(&self.command).expect("only commands with users' code yield");
+        let record = || self.quarantine.run(&suspect, || self.record_outcomes(transaction))?;
+
+        // If SQLite cannot be used at all, or the command is quarantined, its evaluation reports that.
+        self.result.outcomes = self.shares.measure(claim, record).ok();
+    }
+
+    fn deliver(self: Box<Self>) {
+        *self.deliver_to.lock() = self.result;
+    }
+}

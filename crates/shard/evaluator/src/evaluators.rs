@@ -1,0 +1,333 @@
+//! The evaluators of a node's shards, and their shared state.
+
+use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use cirrus_kv::Transaction;
+use cirrus_kv::sessions::{self, Admission};
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, FollowLocalLogsResponse, Query};
+use cirrus_proto::limits::{Limits, SqlLimits};
+use cirrus_proto::name::ProcedureName;
+use cirrus_proto::v1::{CallCount, SqlDatabase};
+use cirrus_proto::v1::{
+    CallRequest, FollowLogsRequest, RedisExecuteRequest, RedisExecuteResponse, RunningCall, SqlQueryStreamRequest,
+    SqlQueryStreamResponse, SuspendedProcedure,
+};
+use cirrus_proto::{Failure, ShardMap};
+use cirrus_quarantine::Quarantine;
+use cirrus_replication::{Evaluator, Replication, Shard};
+use futures::future::BoxFuture;
+use futures::stream::{self, Stream, StreamExt as _};
+use tokio::time::Instant;
+
+use crate::call_metrics::{self, KnownProcedures};
+use crate::calls::{self, CallContext, CallControls, CallId, LogBook, LogSettings, RuntimeId};
+use crate::catalog::{CATALOG_SHARD, CatalogHandle, offers_dbfile, schemas};
+use crate::copies::{CopyContext, Gate, LargeChanges, SqlConnections};
+use crate::databases;
+use crate::erasures::Erasures;
+use crate::evaluator::ShardEvaluator;
+use crate::governor::{self, Governor, SuspensionSettings};
+use crate::pool::ReadPool;
+use crate::reads::{ReadCalls, ReadOutcome, Reader, SqlReads, stream_query};
+use crate::rights::{Rights, RightsSettings};
+use crate::shares::{Shares, StoredBytes};
+
+/// The settings that all evaluators of a node share.
+#[derive(Clone, Copy, Debug)]
+pub struct EvaluatorSettings {
+    /// The id of the node.
+    pub node_id: u64,
+    /// Limits on requests.
+    pub limits: Limits,
+    /// Limits on databases and on requests to them.
+    pub sql: SqlLimits,
+    /// When to suspend procedures.
+    pub suspension: SuspensionSettings,
+    /// Retention and streaming limits for procedure logs.
+    pub logs: LogSettings,
+    /// Whether callers and users that take more than their share wait for the others.
+    pub fair_shares: bool,
+}
+
+/// All evaluators of a node.
+pub struct Evaluators {
+    settings: EvaluatorSettings,
+    context: CallContext,
+    controls: Arc<CallControls>,
+    reader: Reader,
+    large_changes: Arc<LargeChanges>,
+    connections: Arc<SqlConnections>,
+}
+
+impl Evaluators {
+    /// Creates the evaluators. Checks the settings, and describes the metrics.
+    ///
+    /// # Errors
+    /// INVALID_FIELD for impossible limits, INTERNAL if SQLite cannot be used.
+    pub fn new(
+        settings: EvaluatorSettings,
+        rights: RightsSettings,
+        quarantine: Arc<Quarantine>,
+    ) -> Result<Evaluators, Failure> {
+        // Report impossible limits or an unusable SQLite before any shard starts.
+        cirrus_sql::Databases::new(settings.sql)?;
+        call_metrics::describe();
+        calls::describe();
+        databases::describe();
+        let catalog = Arc::new(CatalogHandle::new(quarantine.clone()));
+        let procedures = Arc::new(KnownProcedures::default());
+        let governor = Arc::new(Governor::new(settings.suspension, procedures.clone()));
+        let rights = Arc::new(Rights::new(rights, catalog.clone()));
+        let key_ring_version = {
+            let rights = rights.clone();
+            move || rights.keys().encrypts().then(|| rights.keys().held().map_or(0, |ring| ring.version()))
+        };
+        let log_book = LogBook::new(settings.node_id, settings.logs, Box::new(key_ring_version));
+        let shares = Arc::new(Shares::new(settings.fair_shares, settings.limits.mailbox_commands));
+        let (limits, stored) = (settings.limits, Arc::default());
+        let context = CallContext {
+            limits,
+            catalog,
+            procedures,
+            versions: Arc::default(),
+            governor,
+            log_book,
+            rights,
+            shares,
+            stored,
+            quarantine,
+        };
+        let controls = Arc::new(CallControls::default());
+        let large_changes = LargeChanges::new(CopyContext::new(
+            settings.sql,
+            &context.catalog,
+            &context.rights,
+            &context.shares,
+            &context.stored,
+            &context.quarantine,
+        ));
+        let reader = Reader {
+            limits: settings.limits,
+            calls: ReadCalls::new(context.clone(), controls.clone(), settings.sql),
+            databases: SqlReads::new(settings.sql, &context, large_changes.clone()),
+            rights: context.rights.clone(),
+            shares: context.shares.clone(),
+            disk: ReadPool::new("read"),
+        };
+        Ok(Evaluators {
+            settings,
+            context,
+            controls,
+            reader,
+            connections: SqlConnections::new(&large_changes),
+            large_changes,
+        })
+    }
+
+    /// Creates the evaluator for a shard's executor.
+    pub fn for_shard(&self, shard_id: u32) -> Box<dyn Evaluator> {
+        let evaluator =
+            ShardEvaluator::new(shard_id, &self.context, self.settings.sql, Gate::new(shard_id, &self.large_changes));
+        self.controls.register(RuntimeId::Shard(shard_id), evaluator.control());
+        Box::new(evaluator)
+    }
+
+    /// Connects the evaluators to this node's replica of the catalog. Called once the node belongs to a cluster.
+    pub fn follow_catalog(&self, replication: &Arc<Replication>, shard_count: u32) {
+        self.context.catalog.set(replication, shard_count);
+    }
+
+    /// Periodically drops idle entries of the governor and the shares, and what is cached of erased users, until the node stops.
+    pub async fn evict_periodically(self: Arc<Self>) {
+        tokio::join!(
+            governor::evict_periodically(&self.context.governor),
+            self.context.shares.evict_periodically(),
+            self.forget_erased_users()
+        );
+    }
+
+    async fn forget_erased_users(&self) {
+        let mut erasures = self.erasures();
+        loop {
+            erasures.changed().await;
+            self.reader.databases.discard_caches();
+            self.reader.calls.discard_caches();
+            self.connections.forget_erased(&erasures).await;
+        }
+    }
+
+    /// Returns what tells a cache of erasures.
+    pub fn erasures(&self) -> Erasures {
+        Erasures::new(self.context.rights.keys())
+    }
+
+    /// Returns the rights and keys that are in force.
+    pub fn rights(&self) -> &Rights {
+        &self.context.rights
+    }
+
+    /// Returns the callers' and users' shares of this node.
+    pub fn shares(&self) -> &Arc<Shares> {
+        &self.context.shares
+    }
+
+    /// Returns the quarantine, through which all users' code must run.
+    pub fn quarantine(&self) -> &Arc<Quarantine> {
+        &self.context.quarantine
+    }
+
+    /// Returns what serves clients' connections to databases.
+    pub fn sql_connections(&self) -> &Arc<SqlConnections> {
+        &self.connections
+    }
+
+    /// Returns the bytes that users have stored.
+    pub fn stored(&self) -> &StoredBytes {
+        &self.context.stored
+    }
+
+    /// Refuses a call immediately if it would be refused when its turn comes. This node must lead the shard.
+    ///
+    /// # Errors
+    /// PROCEDURE_SUSPENDED, LIBRARY_BUDGET_EXCEEDED.
+    pub fn admit(&self, shard: &Shard, command: &Command) -> Result<(), Failure> {
+        let Some(Kind::Call(request)) = &command.kind else { return Ok(()) };
+        if shard.id() == CATALOG_SHARD {
+            return Ok(());
+        }
+        let refused = self.context.governor.admit_arriving(&self.context.catalog, shard, command.principal(), request);
+        let Err(refusal) = refused else { return Ok(()) };
+        // If this may be a repeated request, let the evaluator decide, because such a request must get its first answer again.
+        let view = shard.view();
+        let Ok(head) = shard.clock().head_now(&view) else { return Err(refusal) };
+        match sessions::admit(&mut Transaction::new(&view, head, &self.settings.limits), command) {
+            Ok(Admission::New) => Err(refusal),
+            Ok(Admission::Repeat(_)) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Waits until this node's catalog has reached the log index that the command names, if any.
+    ///
+    /// # Errors
+    /// NOT_READY.
+    pub async fn entry_applied(&self, command: &Command, deadline: Instant) -> Result<(), Failure> {
+        self.context.catalog.entry_applied(command, deadline).await
+    }
+
+    /// Answers a query from this node's replica, once the query's consistency allows it.
+    ///
+    /// # Errors
+    /// The query's own errors; NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED.
+    pub async fn answer(&self, shard: &Shard, query: &Query, deadline: Instant) -> Result<ReadOutcome, Failure> {
+        self.reader.answer(shard, query, deadline).await
+    }
+
+    /// On the leader: answers Redis's commands if they are brief reads. Otherwise returns `None`, and the executor must run them.
+    ///
+    /// # Errors
+    /// NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED, PERMISSION_DENIED.
+    pub fn read_for_redis<'a>(
+        &'a self,
+        shard: &'a Shard,
+        request: (&'a Command, &'a RedisExecuteRequest),
+        limits: Limits,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Option<RedisExecuteResponse>, Failure>> {
+        Box::pin(async move { crate::reads::redis::read(&self.context, shard, request, &limits, deadline).await })
+    }
+
+    /// Runs a query on this node's current replica, and passes the results to `visit` until it returns `Break`. Blocks the calling thread.
+    /// Another thread can stop the query by setting `killed`.
+    ///
+    /// # Errors
+    /// The query's own errors, possibly after some parts were visited.
+    pub fn stream_query(
+        &self,
+        shard: &Shard,
+        request: &SqlQueryStreamRequest,
+        killed: &AtomicBool,
+        visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
+    ) -> Result<(), Failure> {
+        stream_query((&self.context.catalog, &self.settings.sql, &self.large_changes), shard, request, killed, visit)
+    }
+
+    /// Whether the procedure is declared read-only, according to this node's catalog.
+    pub fn is_read_only(&self, request: &CallRequest) -> bool {
+        self.context.catalog.is_read_only(&request.procedure, &request.key)
+    }
+
+    /// Returns a number that changes with what this node's catalog says about a call and these databases: the library's version and rights,
+    /// and the schemas. A part that is unreadable counts as missing.
+    pub fn digest_of_definitions(&self, call: Option<&CallRequest>, databases: &[SqlDatabase]) -> u64 {
+        let (catalog, mut hasher) = (&self.context.catalog, DefaultHasher::new());
+        if let Some((request, Ok(procedure))) = call.map(|request| (request, ProcedureName::parse(&request.procedure)))
+        {
+            let found = catalog.runnable(&procedure, &request.key, 0, std::time::Duration::ZERO);
+            found.ok().map(|found| found.runnable.source.version).hash(&mut hasher);
+            let policy = self.context.rights.policy();
+            let stored = policy.stored();
+            for role in stored.libraries.get(procedure.library).iter().flat_map(|granted| &granted.roles) {
+                (role, stored.roles.get(role).map(|role| &role.rules)).hash(&mut hasher);
+            }
+        }
+        for dbname in BTreeSet::from_iter(databases.iter().map(|database| &database.dbname)) {
+            let schema = catalog.schema(dbname, 0, std::time::Duration::ZERO, &self.settings.sql).ok().flatten();
+            schema.map(|schema| schema.version()).hash(&mut hasher);
+        }
+        hasher.finish()
+    }
+
+    /// Returns whether SPHiveDB's protocol offers this dbfile, and whether it offers this dbname, according to this node's catalog.
+    ///
+    /// # Errors
+    /// NOT_READY before the node has the catalog; INTERNAL if the stored data is unreadable.
+    pub fn sphivedb_offers(&self, dbfile: u32, dbname: &str) -> Result<(bool, bool), Failure> {
+        self.context.catalog.read(|reads| {
+            let settings = schemas::sphivedb_settings(reads)?;
+            Ok((offers_dbfile(&settings, dbfile), schemas::current(reads, dbname)?.is_some()))
+        })
+    }
+
+    /// Returns how many calls each version of each library has run since this was last called.
+    pub fn take_call_counts(&self) -> Vec<CallCount> {
+        self.context.versions.take()
+    }
+
+    /// Returns the calls that are running now.
+    pub fn running(&self, map: &ShardMap) -> Vec<RunningCall> {
+        self.controls.running(self.settings.node_id, map)
+    }
+
+    /// Kills a call. Returns false if it has already ended.
+    pub fn kill(&self, id: &CallId) -> bool {
+        self.controls.kill(id)
+    }
+
+    /// Returns the procedures that are suspended now.
+    pub fn suspended(&self) -> Vec<SuspendedProcedure> {
+        self.context.governor.suspended(self.settings.node_id, Instant::now())
+    }
+
+    /// Streams the log lines of calls. The stream begins with the kept lines, in messages that all have `more_kept` set except the last
+    /// one. If the request asks to follow the log, new lines come next, as they are written.
+    ///
+    /// # Errors
+    /// TOO_MANY_REQUESTS if there are too many followers.
+    pub fn logs(
+        &self,
+        request: &FollowLogsRequest,
+    ) -> Result<impl Stream<Item = FollowLocalLogsResponse> + Send + 'static, Failure> {
+        let (kept, subscription) = self.context.log_book.read(request)?;
+        let kept = stream::iter(calls::kept_messages(kept));
+        let written = stream::unfold(subscription, |subscription| async move {
+            let mut subscription = subscription?;
+            Some((subscription.next().await, Some(subscription)))
+        });
+        Ok(kept.chain(written))
+    }
+}

@@ -1,0 +1,40 @@
+//! Refuses a call on arrival if it would be refused when its turn comes.
+
+use std::time::Duration;
+
+use cirrus_kv::ShardHead;
+use cirrus_proto::name::ProcedureName;
+use cirrus_proto::v1::CallRequest;
+use cirrus_proto::{Failure, Principal};
+use cirrus_replication::Shard;
+use tokio::time::Instant;
+
+use super::Governor;
+use crate::catalog::CatalogHandle;
+
+impl Governor {
+    /// Checks whether a call may wait for its turn on this node. If that is uncertain, admits the call.
+    ///
+    /// # Errors
+    /// PROCEDURE_SUSPENDED, LIBRARY_BUDGET_EXCEEDED.
+    pub(crate) fn admit_arriving(
+        &self,
+        catalog: &CatalogHandle,
+        shard: &Shard,
+        principal: Principal<'_>,
+        request: &CallRequest,
+    ) -> Result<(), Failure> {
+        let now = Instant::now();
+        let Ok(procedure) = ProcedureName::parse(&request.procedure) else { return Ok(()) };
+        if !self.suspects(procedure.library, now) {
+            return Ok(());
+        }
+        // The shard's `ShardHead` contains a catalog index that covers every acknowledged activation. This node's catalog must have reached
+        // that index.
+        let Ok(head) = ShardHead::load(&shard.view()) else { return Ok(()) };
+        match catalog.runnable(&procedure, &request.key, head.catalog_index, Duration::ZERO) {
+            Ok(found) => self.admit(&found.called(procedure.function, principal, &request.key), now),
+            Err(_) => Ok(()),
+        }
+    }
+}

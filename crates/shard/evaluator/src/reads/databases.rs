@@ -1,0 +1,254 @@
+//! Runs queries on databases, outside the shard's executor and on any replica. Each query sees a consistent snapshot of the state.
+//!
+//! A pool keeps a limited number of databases open. Each has a generation: a random number that changes whenever one of the database's
+//! pages changes. A query uses an open database only if the stored one has the same generation, so it never sees outdated data, or the data
+//! of another shard.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use cirrus_kv::{View, named_database};
+use cirrus_proto::internal::v1::{Query, SqlShardList, SqlShardListResult, query, query_result};
+use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::v1::{ReadConsistency, SlotRange, SqlDatabase, SqlQueryResponse};
+use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_quarantine::{Code, Leak, Quarantine, Suspect};
+use cirrus_replication::{Shard, ShardClock, SnapshotView};
+use cirrus_sql::{Databases, ListFilter, Request, Staging};
+use tokio::time::Instant;
+
+use super::fleet;
+use super::kill_on_drop::KillOnDrop;
+use super::outcome::SqlAttempt;
+use crate::calls::CallContext;
+use crate::catalog::{CATALOG_WAIT, CatalogHandle};
+use crate::copies::LargeChanges;
+use crate::databases::messages::{
+    database_id, database_message, description_message, info_message, results, statements,
+};
+use crate::databases::metrics::{Owner, RequestKind, Sizes, SqlMeters};
+use crate::pool::ReadPool;
+use crate::shares::{Claim, Shares};
+
+/// Answers reads of databases from this node's replicas.
+pub(crate) struct SqlReads {
+    limits: SqlLimits,
+    catalog: Arc<CatalogHandle>,
+    shares: Arc<Shares>,
+    quarantine: Arc<Quarantine>,
+    pool: ReadPool<Reader>,
+    large: Arc<LargeChanges>,
+}
+
+/// The SQLite databases that are open for queries.
+struct Reader {
+    databases: Databases,
+    meters: SqlMeters,
+}
+
+impl Leak for Reader {
+    fn leak(&mut self) {
+        let fresh = Databases::new(*self.databases.limits()).expect("these limits have worked before");
+        std::mem::forget(std::mem::replace(&mut self.databases, fresh));
+        self.meters.forget_databases();
+    }
+}
+
+impl SqlReads {
+    pub(crate) fn new(limits: SqlLimits, context: &CallContext, large: Arc<LargeChanges>) -> Self {
+        let CallContext { catalog, shares, quarantine, .. } = context.clone();
+        SqlReads { limits, catalog, shares, quarantine, large, pool: ReadPool::new("query") }
+    }
+
+    /// Closes all open databases.
+    pub(crate) fn discard_caches(&self) {
+        self.pool.discard_all();
+    }
+
+    /// Answers an SQL query from this node's newest state. Waits for its turn until the deadline.
+    ///
+    /// # Errors
+    /// DEADLINE_EXCEEDED; the query's own errors.
+    pub(crate) async fn run(
+        &self,
+        shard: &Shard,
+        query: &Query,
+        deadline: Instant,
+    ) -> Result<query_result::Kind, Failure> {
+        if let Some(query::Kind::SqlTryUpgrade(trial)) = &query.kind {
+            let (trial, limits, state, now_ms) =
+                (trial.clone(), self.limits, shard.state().clone(), shard.clock().now().now_ms);
+            let quarantine = self.quarantine.clone();
+            let tried = cirrus_platform::threads::spawn_blocking(move || {
+                quarantine
+                    .run(&Suspect::definition(&trial.schema), || fleet::try_upgrade(&trial, &state, limits, now_ms))?
+            });
+            return Ok(query_result::Kind::SqlTryUpgrade(Box::new(tried.await.map_err(Failure::internal)??)));
+        }
+        let mut staging = staging_for_reads(&self.catalog, shard, query.consistency());
+        loop {
+            match (self.read(shard, query, staging, deadline).await?, &query.kind) {
+                (SqlAttempt::Done(result), _) => return Ok(result),
+                (SqlAttempt::NeedsUpgrade, Some(query::Kind::SqlQuery(request))) => {
+                    let id = database_id(named_database(request.database.as_ref())?);
+                    let upgrade = self.large.upgrade_for_reader(shard.id(), &id);
+                    let late = |_| Failure::new(Reason::DatabaseBusy, "the database is being upgraded");
+                    if !tokio::time::timeout_at(deadline, upgrade).await.map_err(late)?? {
+                        staging = Staging::Nothing;
+                    }
+                }
+                (SqlAttempt::NeedsUpgrade, _) => return Err(Failure::internal("only a query waits for an upgrade")),
+            }
+        }
+    }
+
+    async fn read(
+        &self,
+        shard: &Shard,
+        query: &Query,
+        staging: Staging,
+        deadline: Instant,
+    ) -> Result<SqlAttempt<query_result::Kind>, Failure> {
+        let (catalog, clock) = (self.catalog.clone(), shard.clock().clone());
+        let (limits, shares) = (self.limits, self.shares.clone());
+        let quarantine = self.quarantine.clone();
+        // If this future is dropped, the query stops.
+        let guard = KillOnDrop::default();
+        let killed = guard.flag();
+        let make = || Ok(Reader { databases: Databases::new(limits)?, meters: SqlMeters::new(Owner::Queries) });
+        let (user, query) = (Claim::of_query(query).user(), query.clone());
+        let read = move |reader: &mut Reader, view: &SnapshotView<'_>| {
+            let claim = Claim::of_query(&query);
+            shares.check_debt(claim)?;
+            let query = query.kind.as_ref().ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?;
+            let (kind, sizes) = kind_and_sizes(query);
+            let began = Instant::now();
+            let run =
+                |reader: &mut Reader| answer(&mut reader.databases, (&catalog, &clock, staging), view, query, &killed);
+            let outcome = shares.measure(claim, || match code_of(query) {
+                Some(code) => quarantine.run_with(&claim.suspect(code), reader, run)?,
+                None => run(reader),
+            });
+            let outcome = SqlAttempt::of(outcome, &mut reader.databases);
+            if !matches!(outcome, Ok(SqlAttempt::NeedsUpgrade)) {
+                reader.meters.record(kind, began.elapsed(), &outcome, 0, sizes);
+            }
+            reader.meters.follow(&reader.databases);
+            outcome
+        };
+        self.pool.run(shard, user, deadline, make, read).await
+    }
+}
+
+/// The leader stores an upgrade, so that not every query repeats it. A stale read must not need a quorum.
+pub(super) fn staging_for_reads(catalog: &CatalogHandle, shard: &Shard, consistency: ReadConsistency) -> Staging {
+    if consistency != ReadConsistency::Stale && shard.leads() && catalog.feature_level() >= feature_level::TRANSACTIONS
+    {
+        Staging::Upgrade
+    } else {
+        Staging::Nothing
+    }
+}
+
+/// Visits the pages of a database in this node's current replica; see [`cirrus_sql::export`]. Blocks the calling thread.
+///
+/// # Errors
+/// DATABASE_NOT_FOUND, DATABASE_BUSY.
+pub fn export_database(
+    shard: &Shard,
+    database: &SqlDatabase,
+    limits: &SqlLimits,
+    visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>,
+) -> Result<(), Failure> {
+    let pinned = shard.state().pin();
+    let view = SnapshotView(pinned.snapshot(), shard.state().cipher());
+    check_user(shard, &database.user)?;
+    cirrus_sql::export(&view, &database_id(database), limits, visit)
+}
+
+/// Checks that no split has given the user's databases to another shard. Call this after taking a snapshot.
+///
+/// # Errors
+/// NO_LEADER.
+pub fn check_user(shard: &Shard, user: &[u8]) -> Result<(), Failure> {
+    shard.own_slots()?.map_or(Ok(()), |own| own.check([SlotRange::of_user(user)]))
+}
+
+/// Returns `None` if the query opens no database.
+fn code_of(query: &query::Kind) -> Option<Code<'_>> {
+    match query {
+        query::Kind::SqlList(_) => None,
+        query::Kind::SqlQuery(request) => Some(Code::Sql(&request.statements)),
+        _ => Some(Code::Sql(&[])),
+    }
+}
+
+/// Returns the kind and the sizes of a query, for the metrics.
+fn kind_and_sizes(query: &query::Kind) -> (RequestKind, Sizes<'_>) {
+    match query {
+        query::Kind::SqlQuery(request) => {
+            (RequestKind::Query, Sizes::of(request.database.as_ref(), &request.statements))
+        }
+        query::Kind::SqlDescribe(request) => (RequestKind::Describe, Sizes::of(request.database.as_ref(), &[])),
+        query::Kind::SqlQueryAll(_) => (RequestKind::Fleet, Sizes::default()),
+        _ => (RequestKind::List, Sizes::default()),
+    }
+}
+
+fn answer(
+    databases: &mut Databases,
+    (catalog, clock, staging): (&CatalogHandle, &ShardClock, Staging),
+    view: &dyn View,
+    query: &query::Kind,
+    killed: &AtomicBool,
+) -> Result<query_result::Kind, Failure> {
+    match query {
+        query::Kind::SqlQuery(request) => {
+            let id = database_id(named_database(request.database.as_ref())?);
+            let statements = statements(&request.statements, false)?;
+            let head = clock.head_now(view)?;
+            let schema = catalog.schema(&id.dbname, head.catalog_index, CATALOG_WAIT, databases.limits())?;
+            let request = Request { schema: schema.as_deref(), staging, killed, ..Request::new(&id, &statements) };
+            let found = databases.query(view, head.clock_ms, request)?;
+            Ok(query_result::Kind::SqlQuery(SqlQueryResponse { results: results(found) }))
+        }
+        query::Kind::SqlDescribe(request) => {
+            let id = database_id(named_database(request.database.as_ref())?);
+            Ok(query_result::Kind::SqlDescribe(description_message(databases.describe(view, &id)?)))
+        }
+        query::Kind::SqlList(request) => Ok(query_result::Kind::SqlList(list(view, request, databases.limits())?)),
+        query::Kind::SqlQueryAll(page) => {
+            fleet::query_page(page, view, &clock.head_now(view)?, catalog, *databases.limits(), killed)
+                .map(query_result::Kind::SqlQueryAll)
+        }
+        query::Kind::Get(_)
+        | query::Kind::SqlTryUpgrade(_)
+        | query::Kind::Scan(_)
+        | query::Kind::ListLibraries(_)
+        | query::Kind::GetLibrary(_)
+        | query::Kind::ListLibraryVersions(_)
+        | query::Kind::Call(_)
+        | query::Kind::ListSchedules(_)
+        | query::Kind::ScheduleProgress(_)
+        | query::Kind::Timers(_)
+        | query::Kind::SqlGetSchema(_)
+        | query::Kind::SqlListSchemas(_)
+        | query::Kind::SqlGetSphivedbSettings(_) => Err(Failure::internal("the query reads no database")),
+    }
+}
+
+fn list(view: &dyn View, list: &SqlShardList, limits: &SqlLimits) -> Result<SqlShardListResult, Failure> {
+    let filter = list.request.as_ref().map_or_else(ListFilter::default, |request| ListFilter {
+        dbfile: request.dbfile,
+        user_prefix: request.user_prefix.clone(),
+        dbname: request.dbname.clone(),
+        slots: list.slots,
+    });
+    let after = list.after.as_ref().map(database_id);
+    let page = cirrus_sql::list(view, &filter, after.as_ref(), list.count_max as usize, limits)?;
+    Ok(SqlShardListResult {
+        databases: page.databases.into_iter().map(info_message).collect(),
+        next_after: page.next.as_ref().map(database_message),
+    })
+}

@@ -1,0 +1,87 @@
+//! A shard's part of the requests that concern all databases of a dbname.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use cirrus_kv::{ShardHead, View, named_database};
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{SqlShardQuery, SqlShardQueryResult, SqlTryUpgrade, SqlUserResult};
+use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::v1::{SqlSchema, SqlUpgradeTrial};
+use cirrus_replication::OwnedSnapshot;
+use cirrus_sql::{Databases, ListFilter, PrivateCopy, Request, Schema};
+use cirrus_storage::ShardState;
+use prost::Message as _;
+use tokio::time::Instant;
+
+use crate::catalog::{CATALOG_WAIT, CatalogHandle};
+use crate::databases::messages::{database_id, database_message, results, statements};
+
+/// A page ends at the first of these bounds, so that other reads get its thread, and its caller's share is checked again.
+const PAGE_DATABASES: usize = 256;
+const PAGE_TIME: Duration = Duration::from_millis(20);
+const PAGE_BYTES: usize = 256 << 10;
+
+/// Runs a statement on the next databases.
+pub(super) fn query_page(
+    page: &SqlShardQuery,
+    view: &dyn View,
+    head: &ShardHead,
+    catalog: &CatalogHandle,
+    limits: SqlLimits,
+    killed: &AtomicBool,
+) -> Result<SqlShardQueryResult, Failure> {
+    let (Some(request), Some(range)) = (&page.request, &page.range) else {
+        return Err(Failure::invalid_field("request", "must be set"));
+    };
+    let statements = statements(request.statement.as_slice(), false)?;
+    let schema = catalog.schema(&request.dbname, head.catalog_index, CATALOG_WAIT, &limits)?;
+    let filter = ListFilter {
+        dbfile: Some(request.dbfile),
+        dbname: Some(request.dbname.clone()),
+        slots: range.slots,
+        ..Default::default()
+    };
+    let listed =
+        cirrus_sql::list(view, &filter, range.after.as_ref().map(database_id).as_ref(), PAGE_DATABASES, &limits)?;
+    let mut answer =
+        SqlShardQueryResult { results: Vec::new(), next_after: listed.next.as_ref().map(database_message) };
+    // Each database is read once, and must not push those that are in use out of the cache.
+    let (mut databases, began, mut bytes) =
+        (Databases::new(SqlLimits { open_databases: 0, ..limits })?, Instant::now(), 0);
+    for id in listed.databases.iter().filter(|info| !info.busy).map(|info| &info.id) {
+        let (result, failure) = match databases.query(
+            view,
+            head.clock_ms,
+            Request { schema: schema.as_deref(), killed, ..Request::new(id, &statements) },
+        ) {
+            Ok(found) => (results(found).pop(), None),
+            Err(failure) => (None, Some(failure.into())),
+        };
+        let of_user = SqlUserResult { user: id.user.clone(), result, failure };
+        bytes += of_user.encoded_len();
+        answer.results.push(of_user);
+        if bytes >= PAGE_BYTES || began.elapsed() >= PAGE_TIME {
+            answer.next_after = Some(database_message(id));
+            break;
+        }
+    }
+    Ok(answer)
+}
+
+/// Upgrades a private copy of a database, and drops it. Blocks.
+pub(super) fn try_upgrade(
+    trial: &SqlTryUpgrade,
+    state: &Arc<ShardState>,
+    limits: SqlLimits,
+    now_ms: u64,
+) -> Result<SqlUpgradeTrial, Failure> {
+    let schema = SqlSchema::decode(trial.schema.clone()).map_err(|error| Failure::invalid_field("schema", error))?;
+    let id = database_id(named_database(trial.database.as_ref())?);
+    let mut copy = PrivateCopy::open(Arc::new(OwnedSnapshot::of(state)), id, limits, now_ms)?;
+    let (size_before_bytes, began) = (copy.size_bytes() as u64, Instant::now());
+    let failure = copy.upgrade(&Schema::load(schema, &limits)?).err().map(Into::into);
+    let (size_after_bytes, took_ms) = (copy.size_bytes() as u64, began.elapsed().as_millis() as u64);
+    Ok(SqlUpgradeTrial { database: trial.database.clone(), size_before_bytes, size_after_bytes, took_ms, failure })
+}

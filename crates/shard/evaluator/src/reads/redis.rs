@@ -1,0 +1,66 @@
+//! Answers Redis's reads from the leader's applied state, so that they need no log entry.
+
+use bytes::Bytes;
+use cirrus_auth::needs;
+use cirrus_kv::transactions::Isolation;
+use cirrus_kv::{Transaction, View, ViewError, Visit, describe, split};
+use cirrus_proto::internal::v1::{Command, Table};
+use cirrus_proto::limits::Limits;
+use cirrus_proto::v1::{ReadConsistency, RedisExecuteRequest, RedisExecuteResponse};
+use cirrus_proto::{Failure, Principal};
+use cirrus_redis_commands::Pace;
+use cirrus_replication::{MemoryView, Shard};
+use tokio::time::Instant;
+
+use crate::calls::CallContext;
+use crate::redis::{Runner, run};
+use crate::shares::Claim;
+
+/// Returns `None` if the executor must run the request: because it writes, fails, meets a lock, or needs time, the disk or another shard.
+pub(crate) async fn read(
+    context: &CallContext,
+    shard: &Shard,
+    (command, request): (&Command, &RedisExecuteRequest),
+    limits: &Limits,
+    deadline: Instant,
+) -> Result<Option<RedisExecuteResponse>, Failure> {
+    let CallContext { rights, shares, catalog, quarantine, .. } = context;
+    shard.read_barrier(deadline).await?;
+    let policy = rights.for_read(shard, ReadConsistency::Linearizable, deadline).await?;
+    if let Principal::Client(caller) = command.principal() {
+        rights.check_quietly(&policy, caller, |check| needs::of_command(command, check))?;
+    }
+    let view = Unchanged { shard, applied: shard.state().applied_log_id() };
+    let Some(mut head) = shard.head_in_memory() else { return Ok(None) };
+    split::check_slots(command, &head)?;
+    let stored_clock_ms = head.clock_ms;
+    head.advance_to(shard.clock().now());
+    let isolation = Isolation::new(&view, &head, catalog.boundary(shard.id(), &head)?, describe(command).scope());
+    let mut transaction = Transaction::isolated(&isolation, head, limits);
+    transaction.set_read_only(true);
+    let response = shares.measure(Claim::of_command(command), || {
+        run(&mut Runner::default(), rights, quarantine, (command, request), &mut transaction, Pace::Read)
+    });
+    Ok(response.ok().filter(|_| !transaction.is_discarded() && transaction.expiry().latest_ms() <= stored_clock_ms))
+}
+
+/// The state after one entry, without the cost of a snapshot: reads fail once another entry is applied.
+struct Unchanged<'s> {
+    shard: &'s Shard,
+    applied: Option<cirrus_proto::internal::v1::LogId>,
+}
+
+impl View for Unchanged<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        let value = MemoryView::new(self.shard.state()).get(table, key)?;
+        if self.shard.state().applied_log_id() == self.applied {
+            Ok(value)
+        } else {
+            Err(ViewError("it has changed".to_owned()))
+        }
+    }
+
+    fn scan(&self, _: Table, _: &[u8], _: Option<&[u8]>, _: Visit<'_>) -> Result<(), ViewError> {
+        Err(ViewError("a scan may need the disk".to_owned()))
+    }
+}

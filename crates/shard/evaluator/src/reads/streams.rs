@@ -1,0 +1,160 @@
+//! Streams the results of queries.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use cirrus_kv::named_database;
+use cirrus_proto::Failure;
+use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::v1::{SqlQueryStreamRequest, SqlQueryStreamResponse, SqlRow};
+use cirrus_replication::{Shard, SnapshotView};
+use cirrus_sql::{Databases, Part, Request, Staging};
+use prost::Message as _;
+
+use super::databases::{check_user, staging_for_reads};
+use super::outcome::SqlAttempt;
+use crate::catalog::{CATALOG_WAIT, CatalogHandle};
+use crate::copies::LargeChanges;
+use crate::databases::messages::{column_message, database_id, row_message, statements};
+use crate::databases::metrics::{Owner, RequestKind, Sizes, SqlMeters};
+
+/// Maximum size of the rows in one message, in bytes. A single row that is larger gets its own message.
+const ROWS_BYTES: usize = 256 * 1024;
+
+/// Runs a query on this node's current replica, and passes the results to `visit` until it returns `Break`. Blocks the calling thread.
+/// Another thread can stop the query by setting `killed`.
+///
+/// # Errors
+/// The query's own errors, possibly after some parts were visited.
+pub(crate) fn stream_query(
+    (catalog, limits, large): (&CatalogHandle, &SqlLimits, &Arc<LargeChanges>),
+    shard: &Shard,
+    request: &SqlQueryStreamRequest,
+    killed: &AtomicBool,
+    visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
+) -> Result<(), Failure> {
+    let id = database_id(named_database(request.database.as_ref())?);
+    let staging = staging_for_reads(catalog, shard, request.consistency());
+    if let SqlAttempt::Done(()) = stream_once(catalog, limits, shard, request, staging, killed, visit)? {
+        return Ok(());
+    }
+    // A simulation has only one thread, which must not block.
+    if !cirrus_platform::threads::are_simulated() {
+        tokio::runtime::Handle::current().block_on(large.upgrade_for_reader(shard.id(), &id))?;
+    }
+    stream_once(catalog, limits, shard, request, Staging::Nothing, killed, visit).map(drop)
+}
+
+fn stream_once(
+    catalog: &CatalogHandle,
+    limits: &SqlLimits,
+    shard: &Shard,
+    request: &SqlQueryStreamRequest,
+    staging: Staging,
+    killed: &AtomicBool,
+    visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
+) -> Result<SqlAttempt<()>, Failure> {
+    let id = database_id(named_database(request.database.as_ref())?);
+    let statements = statements(&request.statements, false)?;
+    let pinned = shard.state().pin();
+    let view = SnapshotView(pinned.snapshot(), shard.state().cipher());
+    check_user(shard, &id.user)?;
+    let head = shard.clock().head_now(&view)?;
+    let schema = catalog.schema(&id.dbname, head.catalog_index, CATALOG_WAIT, limits)?;
+    let sizes = Sizes::of(request.database.as_ref(), &request.statements);
+    let request = Request { schema: schema.as_deref(), staging, killed, ..Request::new(&id, &statements) };
+    let mut messages = Messages { visit, next: SqlQueryStreamResponse::default(), bytes: 0 };
+    // Do not use the pool, since a stream lasts as long as its client wants, and would keep short queries waiting.
+    let mut databases = Databases::new(*limits)?;
+    let mut meters = SqlMeters::new(Owner::Queries);
+    let outcome = databases.stream(&view, head.clock_ms, request, &mut |part| messages.take(part));
+    let outcome = SqlAttempt::of(outcome, &mut databases);
+    if !matches!(outcome, Ok(SqlAttempt::NeedsUpgrade)) {
+        // Count only the query's CPU time, which does not include waiting for its client.
+        meters.record(RequestKind::Stream, databases.spent().cpu, &outcome, 0, sizes);
+    }
+    meters.follow(&databases);
+    outcome
+}
+
+/// Packs rows into messages.
+struct Messages<'v> {
+    visit: &'v mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
+    next: SqlQueryStreamResponse,
+    /// Size of the rows in `next`, in bytes.
+    bytes: usize,
+}
+
+impl Messages<'_> {
+    fn take(&mut self, part: Part) -> ControlFlow<()> {
+        match part {
+            Part::Columns(columns) => {
+                self.next.columns = columns.into_iter().map(column_message).collect();
+                ControlFlow::Continue(())
+            }
+            Part::Row(cells) => {
+                let row = row_message(cells);
+                let bytes = encoded_bytes(&row);
+                if self.bytes > 0 && self.bytes + bytes > ROWS_BYTES {
+                    self.send(false)?;
+                }
+                self.bytes += bytes;
+                self.next.rows.push(row);
+                ControlFlow::Continue(())
+            }
+            Part::End => self.send(true),
+        }
+    }
+
+    fn send(&mut self, last: bool) -> ControlFlow<()> {
+        let statement = self.next.statement;
+        let following = SqlQueryStreamResponse { statement: statement + u32::from(last), ..Default::default() };
+        let message = std::mem::replace(&mut self.next, following);
+        self.bytes = 0;
+        (self.visit)(SqlQueryStreamResponse { last, ..message })
+    }
+}
+
+/// Returns the row's size in a message, including its tag and length.
+fn encoded_bytes(row: &SqlRow) -> usize {
+    let bytes = row.encoded_len();
+    1 + prost::length_delimiter_len(bytes) + bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cirrus_sql::{Cell, Column};
+
+    fn taken(parts: impl IntoIterator<Item = Part>) -> Vec<SqlQueryStreamResponse> {
+        let mut sent = Vec::new();
+        let mut visit = |message| {
+            sent.push(message);
+            ControlFlow::Continue(())
+        };
+        let mut messages = Messages { visit: &mut visit, next: SqlQueryStreamResponse::default(), bytes: 0 };
+        for part in parts {
+            assert!(messages.take(part).is_continue());
+        }
+        sent
+    }
+
+    fn columns() -> Part {
+        Part::Columns(vec![Column { name: "a".to_owned(), declared_type: None }])
+    }
+
+    #[test]
+    fn rows_are_gathered_and_each_statement_ends() {
+        let row = |bytes: usize| Part::Row(vec![Cell::Text("x".repeat(bytes))]);
+        let rows = [300_000, 1, 100_000, 100_000, 100_000].map(row);
+        let parts = [columns()].into_iter().chain(rows).chain([Part::End, columns(), Part::End]);
+        let sent = taken(parts);
+        let shape = |message: &SqlQueryStreamResponse| {
+            (message.statement, message.columns.len(), message.rows.len(), message.last)
+        };
+        let shapes: Vec<_> = sent.iter().map(shape).collect();
+        assert_eq!(shapes, [(0, 1, 1, false), (0, 0, 3, false), (0, 0, 1, true), (1, 1, 0, true)]);
+        assert!(sent[1].encoded_len() <= ROWS_BYTES + 16, "{}", sent[1].encoded_len());
+    }
+}

@@ -1,0 +1,115 @@
+//! Runs Redis's commands with their caller's rights.
+
+use std::cell::{Cell, RefCell};
+
+use cirrus_auth::{Action, Policy, Resource};
+use cirrus_kv::{AnyKey, KeyScope, Transaction};
+use cirrus_proto::internal::v1::{Caller, Command};
+use cirrus_proto::v1::{RedisExecuteRequest, RedisExecuteResponse};
+use cirrus_proto::{Failure, Principal};
+use cirrus_quarantine::{Code, Quarantine};
+use cirrus_redis_commands::{Pace, Scope, ScriptOwner, ScriptSupervisor, names};
+use prost::Message as _;
+
+use crate::rights::Rights;
+use crate::shares::Claim;
+
+const _: () =
+    assert!(matches!(names::FUNCTIONS, cirrus_auth::FUNCTIONS_PREFIX), "rights guard the key with the functions");
+
+pub(crate) type Runner = cirrus_redis_commands::Runner<cirrus_lua_redis::Interpreter>;
+
+pub(crate) fn run(
+    runner: &mut Runner,
+    rights: &Rights,
+    quarantine: &Quarantine,
+    (command, request): (&Command, &RedisExecuteRequest),
+    transaction: &mut Transaction<'_>,
+    pace: Pace,
+) -> Result<RedisExecuteResponse, Failure> {
+    let policy = rights.policy();
+    let scope: &dyn Scope = match command.principal() {
+        Principal::Client(caller) if policy.is_enforced() => {
+            &CallerScope { rights, policy: &policy, caller, writable: RefCell::default() }
+        }
+        _ => &AnyKey,
+    };
+
+    let supervisor = Supervisor { quarantine, command, abort: Cell::new(None) };
+    let response = runner.run_supervised(request, transaction, scope, pace, &supervisor);
+    // A refused script fails only its own unit. An aborted one may have left the whole transaction half changed.
+    match supervisor.abort.into_inner() {
+        Some(failure) => Err(failure),
+        None => response,
+    }
+}
+
+/// Runs a request's scripts through the quarantine. A running script owns its virtual machine, so an abort leaks it.
+struct Supervisor<'a> {
+    quarantine: &'a Quarantine,
+    command: &'a Command,
+    abort: Cell<Option<Failure>>,
+}
+
+impl ScriptSupervisor for Supervisor<'_> {
+    fn supervise(&self, script: &[u8], work: &mut dyn FnMut()) -> Result<(), Failure> {
+        let suspect = Claim::of_command(self.command).suspect(Code::Script(script));
+        self.quarantine.check(&suspect)?;
+
+        let outcome = self.quarantine.supervise(&suspect, work);
+        if let Err(failure) = &outcome {
+            self.abort.set(Some(failure.clone()));
+        }
+        outcome
+    }
+}
+
+/// A script's keys are only known as it runs, so the leader decides about all keys, and audits them.
+struct CallerScope<'a> {
+    rights: &'a Rights,
+    policy: &'a Policy,
+    caller: &'a Caller,
+    /// The last key that was allowed to change. One command asks for it several times.
+    writable: RefCell<Option<Vec<u8>>>,
+}
+
+impl CallerScope<'_> {
+    fn require(&self, action: Action, resource: &Resource<'_>) -> Result<(), Failure> {
+        self.rights.enforce(self.caller, self.policy.decide(self.caller, action, resource), action, resource)
+    }
+}
+
+impl KeyScope for CallerScope<'_> {
+    fn check(&self, key: &[u8]) -> Result<(), Failure> {
+        self.require(Action::Read, &Resource::Key(key))
+    }
+
+    fn check_write(&self, key: &[u8]) -> Result<(), Failure> {
+        if self.writable.borrow().as_deref() != Some(key) {
+            self.require(Action::Write, &Resource::Key(key))?;
+            self.writable.replace(Some(key.to_vec()));
+        }
+        Ok(())
+    }
+
+    /// Redis's commands scan only prefixes.
+    fn check_scan(&self, prefix: &[u8], _: Option<&[u8]>) -> Result<(), Failure> {
+        self.require(Action::Read, &Resource::Prefix(prefix))
+    }
+
+    fn shows(&self, key: &[u8]) -> bool {
+        self.policy.decide(self.caller, Action::Read, &Resource::Key(key)).allowed
+    }
+}
+
+impl Scope for CallerScope<'_> {
+    fn check_scripts(&self, key: &[u8]) -> Result<(), Failure> {
+        self.require(Action::Call, &Resource::Script(key))
+    }
+
+    /// Tokens that differ only in their ids and lifetimes have the same rights. Renewing one therefore takes no further heap.
+    fn script_owner(&self) -> ScriptOwner {
+        let rights = Caller { token_ids: Vec::new(), expires_at_ms: 0, ..self.caller.clone() };
+        ScriptOwner(rights.encode_to_vec())
+    }
+}

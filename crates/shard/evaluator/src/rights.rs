@@ -1,0 +1,283 @@
+//! The rights and keys that are in force on this node, and the decisions that follow from them.
+//!
+//! The node that receives a request decides first, so that a denied request takes no place in a queue. Its catalog may lag. The replica
+//! that runs the request therefore decides again, with the catalog that its shard's head requires. A change of rights is acknowledged
+//! only after every shard requires it.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use cirrus_auth::needs::Check;
+use cirrus_auth::{Action, Audit, AuditLevel, Decision, Policy, Resource};
+use cirrus_encryption::Keys;
+use cirrus_kv::ShardHead;
+use cirrus_platform::threads;
+use cirrus_proto::internal::v1::{Caller, StoredAccess};
+use cirrus_proto::v1::{AuditEvent, ReadConsistency};
+use cirrus_proto::{Failure, Reason};
+use cirrus_replication::{NodeClock, Shard, StateView};
+use parking_lot::{Mutex, RwLock};
+use tokio::time::Instant;
+
+use crate::catalog::{CatalogHandle, record};
+
+/// Settings for rights and keys.
+#[derive(Clone, Default)]
+pub struct RightsSettings {
+    /// Whether the node refuses clients until the cluster has an administrator, instead of allowing everything.
+    pub needs_administrator: bool,
+    /// Which decisions are kept.
+    pub audit: AuditLevel,
+    /// The keys for data at rest.
+    pub keys: Keys,
+}
+
+/// Decides for all shards and services of a node.
+pub struct Rights {
+    settings: RightsSettings,
+    catalog: Arc<CatalogHandle>,
+    policy: RwLock<Arc<Policy>>,
+    /// The catalog's entries below this index are in force.
+    applied_next: AtomicU64,
+    /// Whether the node has caught up with the catalog's leader since it started.
+    has_caught_up: AtomicBool,
+    refreshing: Mutex<()>,
+    audit: Audit,
+    clock: OnceLock<Arc<NodeClock>>,
+}
+
+impl Rights {
+    pub(crate) fn new(settings: RightsSettings, catalog: Arc<CatalogHandle>) -> Rights {
+        Rights {
+            audit: Audit::new(settings.audit),
+            settings,
+            catalog,
+            policy: RwLock::default(),
+            applied_next: AtomicU64::new(0),
+            has_caught_up: AtomicBool::new(false),
+            refreshing: Mutex::default(),
+            clock: OnceLock::new(),
+        }
+    }
+
+    /// Sets the clock by which credentials expire.
+    pub fn use_clock(&self, clock: &Arc<NodeClock>) {
+        self.clock.get_or_init(|| clock.clone());
+    }
+
+    /// Without a clock, all credentials that can expire have expired.
+    fn now_ms(&self) -> u64 {
+        self.clock.get().map_or(u64::MAX, |clock| clock.now().now_ms)
+    }
+
+    /// Returns the policy that this node knows.
+    pub fn policy(&self) -> Arc<Policy> {
+        self.policy.read().clone()
+    }
+
+    /// Returns the queue of audit events.
+    pub fn audit(&self) -> &Audit {
+        &self.audit
+    }
+
+    /// Returns the keys for data at rest.
+    pub fn keys(&self) -> &Keys {
+        &self.settings.keys
+    }
+
+    /// Puts the records in this node's replica of the catalog into force. First blocks, for at most `wait`, until it has applied `index`.
+    ///
+    /// # Errors
+    /// NOT_READY; INTERNAL if the records are unreadable.
+    pub fn refresh(&self, index: u64, wait: Duration) -> Result<(), Failure> {
+        let (_, state) = self.catalog.at_least(index, wait)?;
+        // The index is read first, so that the records are at least as new.
+        let applied_next = state.applied().log_id.map_or(0, |applied| applied.index + 1);
+        let _one_at_a_time = self.refreshing.lock();
+        // A replica that is filled again passes through earlier versions.
+        if applied_next > self.applied_next.load(Ordering::Acquire) {
+            let view = StateView(&state);
+            let (access, _) = record::<StoredAccess>(&view)?;
+            if access.version != self.policy().stored().version {
+                *self.policy.write() = Arc::new(Policy::new(access)?);
+            }
+            if self.keys().encrypts() {
+                self.keys().follow(record(&view)?.0);
+            }
+            self.applied_next.store(applied_next, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Whether [`Rights::note_caught_up`] was called.
+    pub fn has_caught_up(&self) -> bool {
+        self.has_caught_up.load(Ordering::Acquire)
+    }
+
+    /// Notes that the node knows all changes from before its start.
+    pub fn note_caught_up(&self) {
+        self.has_caught_up.store(true, Ordering::Release);
+    }
+
+    /// Rights may have been granted while the node was down, so it asks the caller to retry instead of denying by old rules.
+    fn check_caught_up(&self, caller: &Caller) -> Result<(), Failure> {
+        if self.has_caught_up() || caller.is_anonymous() {
+            return Ok(());
+        }
+        let text = "this node has just started, and may not know the caller's latest rights";
+        Err(Failure::new(Reason::NotReady, text).retry_after(Duration::from_millis(100)))
+    }
+
+    fn has(&self, index: u64) -> bool {
+        index == 0 || index < self.applied_next.load(Ordering::Acquire)
+    }
+
+    /// Returns the policy for a shard's command. Blocks like [`Rights::refresh`].
+    pub(crate) fn for_command(&self, head: &ShardHead, wait: Duration) -> Result<Arc<Policy>, Failure> {
+        if !self.has(head.security_index) {
+            self.refresh(head.security_index, wait)?;
+        }
+        self.keys().ring()?;
+        Ok(self.policy())
+    }
+
+    /// Returns the policy for a read of a replica, once its consistency allows the read.
+    ///
+    /// # Errors
+    /// NOT_READY if this node's catalog lags; NO_LEADER if a stale read might miss a change of rights.
+    pub async fn for_read(
+        &self,
+        shard: &Shard,
+        consistency: ReadConsistency,
+        deadline: Instant,
+    ) -> Result<Arc<Policy>, Failure> {
+        let policy = self.policy();
+        if !policy.is_enforced() && !self.keys().encrypts() {
+            return Ok(policy);
+        }
+        if consistency == ReadConsistency::Stale && shard.leader().borrow().is_overdue {
+            let text = format!(
+                "this replica of shard {} has lost contact with its leader, so its rights may be outdated",
+                shard.id()
+            );
+            return Err(Failure::new(Reason::NoLeader, text));
+        }
+        if !shard.head_in_memory().is_some_and(|head| self.has(head.security_index)) {
+            Box::pin(self.catch_up(shard, deadline)).await?;
+        }
+        self.keys().ring()?;
+        Ok(self.policy())
+    }
+
+    async fn catch_up(&self, shard: &Shard, deadline: Instant) -> Result<(), Failure> {
+        let state = shard.state().clone();
+        let head =
+            threads::spawn_blocking(move || ShardHead::load(&StateView(&state))).await.map_err(Failure::internal)??;
+        if self.has(head.security_index) {
+            return Ok(());
+        }
+        self.catalog.applied(head.security_index, deadline).await?;
+        self.refresh(head.security_index, Duration::ZERO)
+    }
+
+    /// Checks that a caller's credentials count. `request` names the request in the audit log.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED; NOT_READY while a secure cluster has no administrator yet.
+    pub fn check_caller(&self, policy: &Policy, caller: &Caller, request: &str) -> Result<(), Failure> {
+        self.check_ready(policy, caller)?;
+        policy.check_caller(caller, || self.now_ms()).or_else(|failure| {
+            self.check_caught_up(caller)?;
+            self.note_refused(caller, request, &failure);
+            Err(failure)
+        })
+    }
+
+    fn check_ready(&self, policy: &Policy, caller: &Caller) -> Result<(), Failure> {
+        let is_node = caller.kind() == cirrus_proto::internal::v1::CallerKind::Node;
+        if self.settings.needs_administrator && !policy.is_enforced() && !is_node {
+            let text = "this node does not have the cluster's roles yet";
+            return Err(Failure::new(Reason::NotReady, text).retry_after(Duration::from_millis(100)));
+        }
+        Ok(())
+    }
+
+    /// Records that a request was refused before any rule was looked at.
+    pub fn note_refused(&self, caller: &Caller, request: &str, failure: &Failure) {
+        self.audit.record(AuditLevel::Denials, caller, || AuditEvent {
+            at_ms: self.now_ms(),
+            action: "authenticate".to_owned(),
+            resource: Resource::Request(request).to_string(),
+            rule: format!("{:.300}", failure.message),
+            ..AuditEvent::default()
+        });
+    }
+
+    /// Decides for the node that has received a request. `needs` lists what the request needs.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, PERMISSION_DENIED, NOT_READY; those of `needs`.
+    pub fn check(&self, caller: &Caller, needs: impl FnOnce(Check<'_>) -> Result<(), Failure>) -> Result<(), Failure> {
+        self.decide(&self.policy.read(), caller, true, needs)
+    }
+
+    /// Like [`Rights::check`], but the audit log only gets a denial. This is for repeated checks, and for requests that only look.
+    ///
+    /// # Errors
+    /// Like [`Rights::check`].
+    pub fn check_quietly(
+        &self,
+        policy: &Policy,
+        caller: &Caller,
+        needs: impl FnOnce(Check<'_>) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        self.decide(policy, caller, false, needs)
+    }
+
+    fn decide(
+        &self,
+        policy: &Policy,
+        caller: &Caller,
+        audits_allowed: bool,
+        needs: impl FnOnce(Check<'_>) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        self.check_caller(policy, caller, "a request")?;
+        if !policy.is_enforced() {
+            return Ok(());
+        }
+        needs(&mut |action, resource| {
+            let decision = policy.decide(caller, action, &resource);
+            if !decision.allowed {
+                self.check_caught_up(caller)?;
+            }
+            if audits_allowed || !decision.allowed { self.enforce(caller, decision, action, &resource) } else { Ok(()) }
+        })
+    }
+
+    /// Records a decision, and fails if it is a denial.
+    pub(crate) fn enforce(
+        &self,
+        caller: &Caller,
+        decision: Decision<'_>,
+        action: Action,
+        resource: &Resource<'_>,
+    ) -> Result<(), Failure> {
+        let level = match action {
+            _ if !decision.allowed => AuditLevel::Denials,
+            // The request's `read` or `write` has its own event.
+            Action::Sql | Action::Ddl => return Ok(()),
+            Action::Read => AuditLevel::Reads,
+            Action::Write | Action::Call => AuditLevel::Writes,
+            _ => AuditLevel::Administration,
+        };
+        self.audit.record(level, caller, || AuditEvent {
+            at_ms: self.now_ms(),
+            action: action.name().to_owned(),
+            resource: resource.to_string(),
+            rule: decision.to_string(),
+            ..AuditEvent::default()
+        });
+        if decision.allowed { Ok(()) } else { Err(decision.refusal(&caller.label(), action, resource)) }
+    }
+}

@@ -1,0 +1,365 @@
+//! The node's clock, which is kept close to the other nodes' clocks.
+//!
+//! A value expires according to the clock of its shard's leader, and then all replicas delete it. If that clock were a day ahead, values
+//! would be lost a day early. Therefore a node's clock stays within [`SKEW_MAX_MS`] of the median of all nodes' clocks. Nodes read each
+//! other's clocks over their links, and remember the clocks of nodes that they can no longer reach.
+//!
+//! Between comparisons, the clock advances with the monotonic clock. If somebody changes the system clock, the change only takes effect at
+//! the next comparison. A node without peers has to trust its system clock.
+//!
+//! After a restart, a node may know only one other clock. If the two differ, one of them is wrong. A clock that is behind the time of a
+//! committed change counts as wrong. Otherwise, the earlier one counts, so that no older value expires too early. If this clock is the
+//! wrong one, values that are stored in the meantime expire too early once it has been corrected.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use cirrus_kv::{Moment, ShardHead, View};
+use cirrus_platform::SystemClock;
+use cirrus_proto::Failure;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// How far a node's clock may be from the median of all nodes' clocks, in milliseconds.
+const SKEW_MAX_MS: u64 = 500;
+/// How often to compare the clocks.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
+/// Readings that are older than this come from nodes that are down or unreachable.
+const FRESH_MAX: Duration = Duration::from_secs(5);
+/// A reading that took longer than this is too inaccurate to use.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
+/// The same for the first reading of a node's clock. A rough reading is better than none: this node's clock may be wrong by days.
+const FIRST_ROUND_TRIP_MAX: Duration = crate::transport::timeouts::CONNECT_TIMEOUT;
+/// How often to log that the system clock is wrong.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Returns the time on the system clock, which may be wrong. Returns 0 if the system clock shows a date before 1970.
+pub fn wall_clock() -> Moment {
+    Moment { now_ms: SystemClock::default().now_ms() }
+}
+
+/// A node's clock.
+pub struct NodeClock {
+    system: SystemClock,
+    own: Mutex<Reading>,
+    /// The clocks of the other nodes, by node id.
+    peers: Mutex<BTreeMap<u64, Reading>>,
+    /// The latest clock that a shard of this node has stored.
+    committed_ms: AtomicU64,
+    warned_at: Mutex<Option<Instant>>,
+    skew: metrics::Gauge,
+}
+
+/// What a clock showed at some moment.
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    at: Instant,
+    unix_ms: u64,
+}
+
+impl Reading {
+    /// Returns what the clock shows now if it has run at normal speed since this reading.
+    fn now_ms(self) -> u64 {
+        self.unix_ms.saturating_add(self.at.elapsed().as_millis() as u64)
+    }
+
+    /// Returns what the clock shows now if it has run at half speed since this reading.
+    fn slowed_ms(self) -> u64 {
+        self.unix_ms.saturating_add(self.at.elapsed().as_millis() as u64 / 2)
+    }
+}
+
+impl NodeClock {
+    pub(crate) fn new(system: SystemClock) -> Arc<NodeClock> {
+        metrics::describe_gauge!(
+            "cirrus_clock_skew_seconds",
+            metrics::Unit::Seconds,
+            "How far the system's clock is ahead of the median of all nodes' clocks"
+        );
+        let own = Reading { at: Instant::now(), unix_ms: system.now_ms() };
+        Arc::new(NodeClock {
+            system,
+            own: Mutex::new(own),
+            peers: Mutex::default(),
+            committed_ms: AtomicU64::new(0),
+            warned_at: Mutex::default(),
+            skew: metrics::gauge!("cirrus_clock_skew_seconds"),
+        })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn of_system() -> Arc<NodeClock> {
+        NodeClock::new(SystemClock::default())
+    }
+
+    /// Returns the current time.
+    pub fn now(&self) -> Moment {
+        Moment { now_ms: self.own.lock().now_ms() }
+    }
+
+    /// Returns the uncorrected time of the system clock, which this node reports to the other nodes.
+    pub(crate) fn system_ms(&self) -> u64 {
+        self.system.now_ms()
+    }
+
+    /// Returns how far each known node's clock is ahead of this node's system clock, in milliseconds.
+    pub fn peers_ahead_ms(&self) -> BTreeMap<u64, i64> {
+        let own_ms = self.system_ms();
+        let peers = self.peers.lock();
+        peers.iter().map(|(node_id, reading)| (*node_id, difference(reading.now_ms(), own_ms))).collect()
+    }
+
+    /// Stores what another node's clock showed, and corrects this node's clock. `round_trip` is the time between the question and its
+    /// answer.
+    pub(crate) fn compare_with(&self, node_id: u64, unix_ms: u64, round_trip: Duration) {
+        let is_known = self.peers.lock().contains_key(&node_id);
+        let round_trip_max = if is_known { ROUND_TRIP_MAX } else { FIRST_ROUND_TRIP_MAX };
+        // Nodes that run an earlier version do not send their time.
+        if unix_ms == 0 || round_trip > round_trip_max {
+            return;
+        }
+        let unix_ms = unix_ms.saturating_add(round_trip.as_millis() as u64 / 2);
+        self.peers.lock().insert(node_id, Reading { at: Instant::now(), unix_ms });
+        self.correct();
+    }
+
+    /// Drops the reading of a node that was removed.
+    pub(crate) fn forget(&self, node_id: u64) {
+        self.peers.lock().remove(&node_id);
+    }
+
+    /// Takes into account that a shard has stored this clock.
+    fn note_committed(&self, unix_ms: u64) {
+        let before = self.committed_ms.fetch_max(unix_ms, Ordering::Relaxed);
+        // This is called for nearly every request, so only compare the clocks again after a jump.
+        if unix_ms > before.saturating_add(SKEW_MAX_MS) {
+            self.correct();
+        }
+    }
+
+    fn correct(&self) {
+        let system_ms = self.system_ms();
+        let own_ms = self.now().now_ms;
+        // A node's clock may have been wrong when the node failed, so its last reading only counts if it agrees with this node's time.
+        let counts = |reading: &&Reading| {
+            reading.at.elapsed() <= FRESH_MAX || reading.now_ms().abs_diff(own_ms) <= 2 * SKEW_MAX_MS
+        };
+        let peers: Vec<u64> = self.peers.lock().values().filter(counts).map(|reading| reading.now_ms()).collect();
+        let median_ms = median(system_ms, &peers, self.committed_ms.load(Ordering::Relaxed));
+        let unix_ms = system_ms.clamp(median_ms.saturating_sub(SKEW_MAX_MS), median_ms.saturating_add(SKEW_MAX_MS));
+        *self.own.lock() = Reading { at: Instant::now(), unix_ms };
+        let skew_ms = difference(system_ms, median_ms);
+        self.skew.set(skew_ms as f64 / 1000.0);
+        if unix_ms != system_ms {
+            self.warn(skew_ms);
+        }
+    }
+
+    fn warn(&self, skew_ms: i64) {
+        let mut warned_at = self.warned_at.lock();
+        if warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            let skew_s = skew_ms as f64 / 1000.0;
+            tracing::warn!(skew_s, "the system's clock differs from those of the other nodes; set it right");
+        }
+    }
+}
+
+/// A shard's time on this node: the node's time or the shard's stored clock, whichever is later. If the stored clock is ahead, because an
+/// earlier leader's clock was ahead, the shard's time continues from there at half speed, until the node's time has caught up. It must not
+/// stand still, since new values would otherwise not expire.
+pub struct ShardClock {
+    node: Arc<NodeClock>,
+    stored: Mutex<Reading>,
+}
+
+impl ShardClock {
+    pub(crate) fn new(node: Arc<NodeClock>) -> Arc<ShardClock> {
+        Arc::new(ShardClock { node, stored: Mutex::new(Reading { at: Instant::now(), unix_ms: 0 }) })
+    }
+
+    /// Returns the shard's current time.
+    pub fn now(&self) -> Moment {
+        let stored_ms = self.stored.lock().slowed_ms();
+        Moment { now_ms: self.node.now().now_ms.max(stored_ms) }
+    }
+
+    /// Returns the shard's head (its clock and counters) for a read. The head's clock is set to the current time.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn head_now(&self, view: &dyn View) -> Result<ShardHead, Failure> {
+        let mut head = ShardHead::load(view)?;
+        self.follow(head);
+        head.advance_to(self.now());
+        Ok(head)
+    }
+
+    /// Moves on to a time of another shard, so that the next command here comes after what has happened there. Ignores a time that is so
+    /// far ahead that its clock must be wrong, since values would expire too early.
+    pub fn catch_up(&self, other_ms: u64) {
+        let node_ms = self.node.now().now_ms;
+        let mut reading = self.stored.lock();
+        if other_ms > reading.slowed_ms() && other_ms <= node_ms.saturating_add(4 * SKEW_MAX_MS) {
+            *reading = Reading { at: Instant::now(), unix_ms: other_ms };
+        }
+    }
+
+    /// Continues from the stored clock if that is ahead of the shard's time.
+    pub(crate) fn follow(&self, stored: ShardHead) {
+        self.node.note_committed(stored.clock_ms);
+        let mut reading = self.stored.lock();
+        if stored.clock_ms > reading.slowed_ms() {
+            *reading = Reading { at: Instant::now(), unix_ms: stored.clock_ms };
+        }
+    }
+}
+
+/// Compares the clocks regularly while the node is running.
+pub(crate) async fn keep_correct(clock: Weak<NodeClock>) {
+    loop {
+        tokio::time::sleep(COMPARE_INTERVAL).await;
+        match clock.upgrade() {
+            Some(clock) => clock.correct(),
+            None => return,
+        }
+    }
+}
+
+/// Returns the median. If the number of clocks is even, returns the earlier of the two in the middle. Of only two clocks, ignores one that
+/// is behind the time of a committed change.
+fn median(own_ms: u64, peers_ms: &[u64], committed_ms: u64) -> u64 {
+    let mut all = [&[own_ms], peers_ms].concat();
+    all.sort_unstable();
+    match all[..] {
+        [earlier, later] if earlier.saturating_add(2 * SKEW_MAX_MS) < committed_ms => later,
+        _ => all[(all.len() - 1) / 2],
+    }
+}
+
+fn difference(one_ms: u64, other_ms: u64) -> i64 {
+    i64::try_from(i128::from(one_ms) - i128::from(other_ms)).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+    const NOON_MS: u64 = 1_767_268_800_000;
+
+    /// Returns a node's clock, and the time on its system clock, which the test can change.
+    fn clock(system_ms: u64) -> (Arc<NodeClock>, Arc<AtomicU64>) {
+        let system = Arc::new(AtomicU64::new(system_ms));
+        let read = system.clone();
+        (NodeClock::new(SystemClock::new(move || read.load(Ordering::Relaxed))), system)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_clock_stays_near_the_median() {
+        for (own, peers, expected) in [
+            (NOON_MS + DAY_MS, &[NOON_MS, NOON_MS + 40][..], NOON_MS + 40 + SKEW_MAX_MS),
+            (NOON_MS - DAY_MS, &[NOON_MS, NOON_MS + 40], NOON_MS - SKEW_MAX_MS),
+            (NOON_MS + 300, &[NOON_MS, NOON_MS + 40], NOON_MS + 300),
+            // One other node's clock is wrong.
+            (NOON_MS, &[NOON_MS + 40, NOON_MS + DAY_MS], NOON_MS),
+            // One of two clocks is wrong. To be safe, assume that it is the later one.
+            (NOON_MS + DAY_MS, &[NOON_MS], NOON_MS + SKEW_MAX_MS),
+            (NOON_MS, &[NOON_MS + DAY_MS], NOON_MS),
+        ] {
+            let (clock, _) = clock(own);
+            for (node_id, unix_ms) in (2..).zip(peers) {
+                clock.compare_with(node_id, *unix_ms, Duration::ZERO);
+            }
+            assert_eq!(clock.now().now_ms, expected, "{own} beside {peers:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn of_two_clocks_one_behind_a_committed_change_is_wrong() {
+        let committed = ShardHead { clock_ms: NOON_MS - 10_000, ..ShardHead::default() };
+        for (own, peer, expected) in [
+            (NOON_MS - DAY_MS, NOON_MS, NOON_MS - SKEW_MAX_MS),
+            (NOON_MS, NOON_MS - DAY_MS, NOON_MS),
+            (NOON_MS, NOON_MS + DAY_MS, NOON_MS),
+        ] {
+            let (node, _) = clock(own);
+            node.compare_with(2, peer, Duration::ZERO);
+            ShardClock::new(node.clone()).follow(committed);
+            assert_eq!(node.now().now_ms, expected, "{own} beside {peer}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_wrong_clock_stops_counting_when_its_node_fails() {
+        let (node, system) = clock(NOON_MS);
+        node.compare_with(2, NOON_MS + DAY_MS, Duration::ZERO);
+        node.compare_with(3, NOON_MS, Duration::ZERO);
+        // Node 2 fails. Later, node 3's clock is wrong, too.
+        let seconds = 10;
+        tokio::time::advance(Duration::from_secs(seconds)).await;
+        let now_ms = NOON_MS + seconds * 1000;
+        system.store(now_ms, Ordering::Relaxed);
+        node.compare_with(3, now_ms + 2 * DAY_MS, Duration::ZERO);
+        assert_eq!(node.now().now_ms, now_ms);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_system_clock_that_is_set_counts_only_after_a_comparison() {
+        let (clock, system) = clock(NOON_MS);
+        clock.compare_with(2, NOON_MS, Duration::ZERO);
+        clock.compare_with(3, NOON_MS, Duration::ZERO);
+        system.store(NOON_MS + DAY_MS, Ordering::Relaxed);
+        tokio::time::advance(Duration::from_millis(900)).await;
+        assert_eq!(clock.now().now_ms, NOON_MS + 900);
+        clock.correct();
+        assert_eq!(clock.now().now_ms, NOON_MS + 900 + SKEW_MAX_MS);
+        assert_eq!(clock.peers_ahead_ms()[&2], 900 - DAY_MS as i64);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shards_time_that_is_ahead_runs_slowly_until_the_nodes_time_has_caught_up() {
+        let (node, system) = clock(NOON_MS);
+        let advance = async |seconds: u64| {
+            system.fetch_add(seconds * 1000, Ordering::Relaxed);
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+        };
+        let shard = ShardClock::new(node.clone());
+        assert_eq!(shard.now().now_ms, NOON_MS);
+        shard.follow(ShardHead { clock_ms: NOON_MS + DAY_MS, ..ShardHead::default() });
+        advance(2).await;
+        assert_eq!(shard.now().now_ms, NOON_MS + DAY_MS + 1_000);
+        shard.follow(ShardHead { clock_ms: NOON_MS + DAY_MS, ..ShardHead::default() });
+        assert_eq!(shard.now().now_ms, NOON_MS + DAY_MS + 1_000, "it does not go back");
+        // Each change stores the shard's time, and the shard follows it.
+        for _ in 0..48 {
+            advance(60 * 60).await;
+            shard.follow(ShardHead { clock_ms: shard.now().now_ms, ..ShardHead::default() });
+        }
+        let node_ms = NOON_MS + 2 * DAY_MS + 2_000;
+        assert_eq!((shard.now().now_ms, node.now().now_ms), (node_ms, node_ms), "it is right again");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_without_peers_trusts_its_system_and_inexact_readings_do_not_count() {
+        let (clock, system) = clock(NOON_MS);
+        clock.compare_with(2, 0, Duration::ZERO);
+        clock.compare_with(2, 1, FIRST_ROUND_TRIP_MAX * 2);
+        system.store(NOON_MS + DAY_MS, Ordering::Relaxed);
+        clock.correct();
+        assert_eq!(clock.now().now_ms, NOON_MS + DAY_MS);
+        clock.compare_with(2, NOON_MS, Duration::from_millis(100));
+        assert_eq!(clock.now().now_ms, NOON_MS + 50 + SKEW_MAX_MS);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_link_still_reveals_a_wrong_clock() {
+        let (clock, _) = clock(NOON_MS + DAY_MS);
+        clock.compare_with(2, NOON_MS, Duration::from_millis(800));
+        assert_eq!(clock.now().now_ms, NOON_MS + 400 + SKEW_MAX_MS);
+        clock.compare_with(2, 1, Duration::from_millis(800));
+        assert_eq!(clock.now().now_ms, NOON_MS + 400 + SKEW_MAX_MS, "later readings must be exact");
+    }
+}

@@ -1,0 +1,237 @@
+//! Stops writes before the disk is full.
+//!
+//! If a node's disk is full, the node cannot write its log, and none of its replicas can continue. Therefore every node keeps a reserve of
+//! free space:
+//!
+//! | free space | the node |
+//! | --- | --- |
+//! | less than the reserve | refuses commands that store data, and lets other nodes lead its shards |
+//! | less than half of it | also refuses entries for its follower replicas, unless the shard needs this node for a majority |
+//! | less than a quarter of it | accepts entries for such shards only until they have used half of the space that was left |
+//!
+//! Nodes report low space in their pings, so that a leader refuses commands that a majority could not store. The leader still proposes
+//! deletions, but they need a majority, too. That is why a follower with little space still accepts entries if too many of the other voters
+//! are short of space or down. It always accepts the small entries with which a leader begins its term, since otherwise the shard could not
+//! even be read. Once it has space again, it catches up by itself.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use cirrus_platform::{DiskUsage, threads};
+use parking_lot::Mutex;
+
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Reads the usage of the disk that holds the node's data. Returns `None` if it is unknown.
+pub type ReadDiskUsage = Arc<dyn Fn() -> Option<DiskUsage> + Send + Sync>;
+
+/// The free space on the node's disk.
+pub(crate) struct DiskSpace {
+    read: ReadDiskUsage,
+    /// The configured reserve, in bytes.
+    reserve: u64,
+    /// The reserve that applies to this disk, in bytes. Like `free`, it is updated at each check.
+    reserved: AtomicU64,
+    free: AtomicU64,
+    free_gauge: metrics::Gauge,
+    /// How many bytes of entries the node still accepts while less than a quarter of the reserve is free.
+    last_bytes: AtomicU64,
+    /// Space that running snapshot transfers may still need, in bytes.
+    promised: AtomicU64,
+    /// The other nodes whose disks are nearly full.
+    low_peers: Mutex<BTreeSet<u64>>,
+}
+
+impl DiskSpace {
+    pub(crate) fn new(read: ReadDiskUsage, reserve: u64) -> Arc<DiskSpace> {
+        metrics::describe_gauge!(
+            "cirrus_disk_free_bytes",
+            metrics::Unit::Bytes,
+            "Free space on the disk with the node's data"
+        );
+        let space = DiskSpace {
+            read,
+            reserve,
+            reserved: AtomicU64::new(0),
+            free: AtomicU64::new(u64::MAX),
+            free_gauge: metrics::gauge!("cirrus_disk_free_bytes"),
+            last_bytes: AtomicU64::new(0),
+            promised: AtomicU64::new(0),
+            low_peers: Mutex::default(),
+        };
+        space.look();
+        Arc::new(space)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn unlimited() -> Arc<DiskSpace> {
+        DiskSpace::new(Arc::new(|| None), 0)
+    }
+
+    fn look(&self) {
+        let Some(DiskUsage { total, free }) = (self.read)() else { return };
+        let (was_low, had_quarter) = (self.is_low(), !self.is_below(4));
+        // The configured reserve could be most of a small disk, so limit it.
+        let reserve = self.reserve.min(total / 8);
+        // Require a little more free space before the node stores data again, so that it does not have to stop again immediately.
+        self.reserved.store(if was_low { reserve + reserve / 4 } else { reserve }, Ordering::Relaxed);
+        self.free.store(free, Ordering::Relaxed);
+        self.free_gauge.set(free as f64);
+        if had_quarter && self.is_below(4) {
+            self.last_bytes.store(free / 2, Ordering::Relaxed);
+        }
+        match (was_low, self.is_low()) {
+            (false, true) => tracing::error!(free, reserve, "the disk is nearly full: the node stores nothing new"),
+            (true, false) => tracing::info!(free, reserve, "the disk has space again"),
+            _ => {}
+        }
+    }
+
+    /// Returns the free space at the last look, in bytes.
+    pub(crate) fn free(&self) -> u64 {
+        self.free.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn reserved(&self) -> u64 {
+        self.reserved.load(Ordering::Relaxed)
+    }
+
+    /// Whether this node has too little free space to store new data.
+    pub(crate) fn is_low(&self) -> bool {
+        self.is_below(1)
+    }
+
+    /// Whether less than the reserve divided by `divisor` is free.
+    fn is_below(&self, divisor: u64) -> bool {
+        self.free.load(Ordering::Relaxed) < self.reserved.load(Ordering::Relaxed) / divisor
+    }
+
+    /// Stores what another node's ping reports about its disk.
+    pub(crate) fn note_peer(&self, node_id: u64, is_low: bool) {
+        let mut low = self.low_peers.lock();
+        if is_low {
+            low.insert(node_id)
+        } else {
+            low.remove(&node_id)
+        };
+    }
+
+    /// Returns the nodes whose disks are nearly full.
+    pub(crate) fn low_nodes(&self, own_id: u64) -> BTreeSet<u64> {
+        let mut low = self.low_peers.lock().clone();
+        if self.is_low() {
+            low.insert(own_id);
+        }
+        low
+    }
+
+    /// Whether another node has reported that its disk is nearly full.
+    pub(crate) fn is_peer_low(&self, node_id: u64) -> bool {
+        self.low_peers.lock().contains(&node_id)
+    }
+
+    /// Whether this node must refuse entries of this size for one of its follower replicas, so that its disk does not fill up.
+    pub(crate) fn refuses_entries(&self, bytes: u64, is_needed: impl FnOnce() -> bool) -> bool {
+        let take_last = || {
+            let left = |last: u64| last.checked_sub(bytes);
+            self.last_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, left).is_ok()
+        };
+        // Always accept a request without data: it only begins a leader's term, changes the membership or reports a commit.
+        bytes > 0 && self.is_below(2) && (!is_needed() || (self.is_below(4) && !take_last()))
+    }
+
+    /// Promises space for a snapshot, unless there is too little. The node's reserve must stay free even after the snapshot has been
+    /// written. If the snapshot is smaller than the state that it replaces, a quarter of the reserve is enough, since replacing the state
+    /// will free more space than the snapshot needs.
+    pub(crate) fn promise(&self, bytes: u64, replaced_bytes: u64) -> Option<PromisedSpace<'_>> {
+        let reserved = self.reserved.load(Ordering::Relaxed);
+        let kept = if bytes < replaced_bytes { reserved / 4 } else { reserved };
+        let take = |promised: u64| {
+            let promised = promised.checked_add(bytes)?;
+            (self.free.load(Ordering::Relaxed).checked_sub(promised)? >= kept).then_some(promised)
+        };
+        self.promised.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).ok()?;
+        Some(PromisedSpace { space: self, bytes, kept })
+    }
+}
+
+/// Space for a snapshot that is being received. All of it counts as needed until this is dropped, even if part of the snapshot has already
+/// been written.
+pub(crate) struct PromisedSpace<'a> {
+    space: &'a DiskSpace,
+    bytes: u64,
+    /// How many bytes should stay free.
+    kept: u64,
+}
+
+impl PromisedSpace<'_> {
+    /// Whether something else has used so much space that the transfer must stop.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.space.free.load(Ordering::Relaxed) < self.kept / 2
+    }
+}
+
+impl Drop for PromisedSpace<'_> {
+    fn drop(&mut self) {
+        self.space.promised.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// Checks the free space regularly while the node is running.
+pub(crate) async fn watch(space: Weak<DiskSpace>) {
+    loop {
+        tokio::time::sleep(LOOK_INTERVAL).await;
+        let Some(space) = space.upgrade() else { return };
+        // The call may block if the disk hangs, so it must not run on a thread that sends heartbeats.
+        if let Err(error) = threads::spawn_blocking(move || space.look()).await {
+            tracing::warn!(%error, "the free disk space is unknown");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_low_below_its_reserve_and_until_there_is_somewhat_more() {
+        let free = Arc::new(AtomicU64::new(1000));
+        let read = free.clone();
+        let usage = move || Some(DiskUsage { total: 10_000, free: read.load(Ordering::Relaxed) });
+        let space = DiskSpace::new(Arc::new(usage), 100);
+        let levels = |now| {
+            free.store(now, Ordering::Relaxed);
+            space.look();
+            let refuses = |is_needed| space.refuses_entries(10, || is_needed);
+            (space.is_low(), refuses(false), refuses(true))
+        };
+        assert_eq!(levels(100), (false, false, false));
+        assert_eq!(levels(99), (true, false, false));
+        assert_eq!(levels(49), (true, true, false));
+        assert_eq!(levels(24), (true, true, false), "12 bytes may still be used");
+        assert_eq!(levels(20), (true, true, true), "the rest is for the log itself");
+        assert!(!space.refuses_entries(0, || false), "a leader can begin its term");
+        assert_eq!(levels(110), (true, false, false), "somewhat more is needed now");
+        assert_eq!(levels(130), (false, false, false));
+        assert_eq!(levels(100), (false, false, false));
+        let small = DiskSpace::new(Arc::new(|| Some(DiskUsage { total: 80, free: 20 })), 100);
+        assert!(!small.is_low(), "the reserve is at most an eighth of the disk");
+        let unknown = DiskSpace::new(Arc::new(|| None), 100);
+        assert!(!unknown.is_low());
+    }
+
+    #[test]
+    fn snapshots_share_the_space_above_the_reserve_and_smaller_states_may_use_some_of_it() {
+        let space = DiskSpace::new(Arc::new(|| Some(DiskUsage { total: 10_000, free: 300 })), 100);
+        assert!(space.promise(201, 0).is_none());
+        assert!(space.promise(u64::MAX, u64::MAX).is_none());
+        let first = space.promise(150, 0);
+        assert!(first.as_ref().is_some_and(|first| !first.is_lost()));
+        assert!(space.promise(100, 0).is_none(), "the first snapshot needs the space");
+        assert!(space.promise(100, 101).is_some(), "this one frees more than it needs");
+        drop(first);
+        assert!(space.promise(200, 0).is_some());
+    }
+}

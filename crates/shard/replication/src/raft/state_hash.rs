@@ -1,0 +1,215 @@
+//! Hashes a replica's state as of a certain log index, so that replicas can be compared. Later entries can be applied while the hash is
+//! being calculated.
+//!
+//! A caller registers the index before the state machine reaches it ([`ApplyStops`]). The state machine then writes everything up to that
+//! entry, and pauses for a few milliseconds until a snapshot of the state has been taken. The hash is calculated from that snapshot, while
+//! the state machine continues.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use cirrus_platform::threads;
+use cirrus_proto::{Failure, Reason};
+use cirrus_storage::{ShardState, StateHash, StorageError};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::raft::applied_index::AppliedIndex;
+
+/// How long the state machine waits for a snapshot. A snapshot that is taken later belongs to a later index, which the result names.
+const STOP_BOUND: Duration = Duration::from_secs(1);
+
+/// How long the hashing sleeps before it checks whether its caller has given up. A node cannot stop before its hashing has ended.
+const SLEEP_MAX: Duration = Duration::from_millis(100);
+
+/// The value of `next` if no index is registered.
+const NONE: u64 = u64::MAX;
+
+/// The indexes at which the state machine must pause.
+pub(crate) struct ApplyStops {
+    /// The lowest registered index, which the state machine checks after each entry.
+    next: AtomicU64,
+    waiting: Mutex<BTreeMap<u64, Vec<oneshot::Sender<Pause>>>>,
+}
+
+/// A pause of the state machine at a registered index. Dropping this ends the pause.
+pub(crate) struct Pause {
+    _go_on: oneshot::Sender<()>,
+}
+
+impl Default for ApplyStops {
+    fn default() -> Self {
+        ApplyStops { next: AtomicU64::new(NONE), waiting: Mutex::default() }
+    }
+}
+
+impl ApplyStops {
+    fn ask(&self, index: u64) -> oneshot::Receiver<Pause> {
+        let (sender, stopped) = oneshot::channel();
+        let mut waiting = self.waiting.lock();
+        waiting.entry(index).or_default().push(sender);
+        self.update(&waiting);
+        stopped
+    }
+
+    /// Removes callers that have given up.
+    fn remove_cancelled(&self) {
+        let mut waiting = self.waiting.lock();
+        waiting.retain(|_, senders| {
+            senders.retain(|sender| !sender.is_closed());
+            !senders.is_empty()
+        });
+        self.update(&waiting);
+    }
+
+    fn update(&self, waiting: &BTreeMap<u64, Vec<oneshot::Sender<Pause>>>) {
+        self.next.store(waiting.keys().next().copied().unwrap_or(NONE), Ordering::Release);
+    }
+
+    /// Returns once the entry is applied. If the state machine could be paused there in time, it stays paused until the result is dropped.
+    /// `applied` waits for the entry, with a time limit.
+    pub(crate) async fn pause_at(
+        &self,
+        index: u64,
+        applied_index: &AppliedIndex,
+        applied: impl Future<Output = Result<(), Failure>>,
+    ) -> Result<Option<Pause>, Failure> {
+        let stopped = self.ask(index);
+        // Check this only after `ask`, since the state machine can pause only at entries that it reaches after the index was registered.
+        if applied_index.next() > index {
+            drop(stopped);
+            self.remove_cancelled();
+            return Ok(None);
+        }
+        let outcome = tokio::select! {
+            biased;
+            stopped = stopped => Ok(stopped.ok()),
+            // Installing a snapshot can skip the entry. In that case, the state machine does not pause there.
+            applied = applied => applied.map(|()| None),
+        };
+        self.remove_cancelled();
+        match outcome {
+            Err(failure) if applied_index.next() <= index => {
+                Err(Failure { reason: Reason::DeadlineExceeded, ..failure })
+            }
+            Err(_) => Ok(None),
+            stopped => stopped,
+        }
+    }
+
+    /// Whether the state machine must pause after this entry.
+    pub(crate) fn are_at(&self, index: u64) -> bool {
+        index >= self.next.load(Ordering::Acquire)
+    }
+
+    /// Pauses until the callers for this index have their snapshots, or a time limit has passed. Callers that asked for an earlier index
+    /// are too late, so their requests are dropped.
+    pub(crate) async fn stop_at(&self, index: u64) {
+        let reached = {
+            let mut waiting = self.waiting.lock();
+            let later = waiting.split_off(&(index + 1));
+            let reached = std::mem::replace(&mut *waiting, later).remove(&index);
+            self.update(&waiting);
+            reached.unwrap_or_default()
+        };
+        let stopped = reached.into_iter().filter_map(|sender| {
+            let (go_on, told) = oneshot::channel();
+            sender.send(Pause { _go_on: go_on }).ok().map(|()| told)
+        });
+        // If a sender is dropped, its receiver returns an error, which also ends the wait.
+        let all = futures::future::join_all(stopped.collect::<Vec<_>>());
+        if tokio::time::timeout(STOP_BOUND, all).await.is_err() {
+            tracing::warn!(index, "a snapshot for a hash was not taken in time; apply goes on");
+        }
+    }
+}
+
+/// Hashes a state on a blocking thread, and ends the pause once it has a snapshot. Dropping the future stops the hashing.
+pub(crate) async fn hash_paused(
+    state: Arc<ShardState>,
+    stopped: Option<Pause>,
+    bytes_per_second: u64,
+) -> Result<StateHash, Failure> {
+    let given_up = CancelOnDrop::default();
+    let watched = given_up.0.clone();
+    let hashed = threads::spawn_blocking(move || hash(&state, stopped, bytes_per_second, &watched));
+    let hashed = hashed.await.map_err(|error| Failure::internal(format!("hashing a state: {error}")))?;
+    hashed.map_err(Failure::internal)?.ok_or_else(|| Failure::internal("hashing a state was given up"))
+}
+
+/// Sets a flag when it is dropped. If the caller gives up, this ends the hashing.
+#[derive(Default)]
+struct CancelOnDrop(Arc<AtomicBool>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+fn hash(
+    state: &ShardState,
+    stopped: Option<Pause>,
+    bytes_per_second: u64,
+    given_up: &AtomicBool,
+) -> Result<Option<StateHash>, StorageError> {
+    let pinned = state.pin();
+    let snapshot = pinned.snapshot();
+    drop(stopped);
+    let started = Instant::now();
+    snapshot.hash(&mut |bytes| {
+        let due = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64);
+        let mut remaining = due.saturating_sub(started.elapsed());
+        while !remaining.is_zero() && !given_up.load(Ordering::Relaxed) {
+            let part = remaining.min(SLEEP_MAX);
+            threads::sleep(part);
+            remaining -= part;
+        }
+        if given_up.load(Ordering::Relaxed) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[tokio::test]
+    async fn apply_stops_at_the_index_until_the_snapshot_is_taken() {
+        let stops = Arc::new(ApplyStops::default());
+        assert!(!stops.are_at(u64::MAX - 1), "nobody waits");
+        let (missed, mut stopped, later) = (stops.ask(4), stops.ask(5), stops.ask(7));
+        assert!(!stops.are_at(3) && stops.are_at(5));
+
+        let applying = tokio::spawn({
+            let stops = stops.clone();
+            async move { stops.stop_at(5).await }
+        });
+        let held = (&mut stopped).await.unwrap();
+        assert!(!applying.is_finished());
+        drop(held);
+        applying.await.unwrap();
+        assert!(missed.await.is_err(), "entry 4 was passed");
+        assert!(!stops.are_at(6) && stops.are_at(7));
+        drop(later);
+        stops.remove_cancelled();
+        assert!(!stops.are_at(7), "nobody waits any more");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn apply_does_not_wait_for_those_who_went_away_or_sleep() {
+        let stops = ApplyStops::default();
+        drop(stops.ask(1));
+        stops.stop_at(1).await;
+        let asleep = stops.ask(2);
+        let started = tokio::time::Instant::now();
+        stops.stop_at(2).await;
+        assert_eq!(started.elapsed().as_secs(), STOP_BOUND.as_secs());
+        drop(asleep);
+    }
+}

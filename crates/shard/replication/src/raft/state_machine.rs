@@ -1,0 +1,374 @@
+//! Applies committed proposals to the shard's state. The result is the same on every replica.
+//!
+//! The state machine never evaluates commands; it only writes the effects that proposals contain. Two checks decide whether a proposal
+//! takes effect. They depend only on the log and the state:
+//!
+//! 1. The proposal's term is the term of its log entry. The proposal was therefore evaluated by the leader that appended it.
+//! 2. The proposal's sequence number directly follows the last one applied in that term. Everything that the proposal was based on
+//!    therefore took effect.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cirrus_kv::ShardHead;
+use cirrus_platform::threads;
+use cirrus_proto::internal::v1 as pb;
+use cirrus_storage::{ApplyBatch, ShardState, StorageError};
+use futures::{Stream, StreamExt as _};
+use openraft::OptionalSend;
+use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot};
+use prost::Message as _;
+use tokio::task::JoinHandle;
+
+use crate::errors::Malformed;
+use crate::raft::applied_index::AppliedIndex;
+use crate::raft::convert::{log_id_from_pb, log_id_to_pb, membership_to_pb, stored_membership_from_pb};
+use crate::raft::log::{DeferredReader, LogStore, into_io};
+use crate::raft::positions::Positions;
+use crate::raft::splits::Splits;
+use crate::raft::state_hash::ApplyStops;
+use crate::raft::types::{ApplyOutcome, LogId, Payload, ProposalBytes, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::snapshot::source::{CurrentSnapshot, OwnState, SnapshotBuilder, SnapshotSource};
+use crate::state_view::StateView;
+
+/// The key of the fence in TABLE_META. The fence is the term and the sequence number of the last proposal that took effect.
+const FENCE_KEY: &[u8] = b"fence";
+
+/// Maximum size of the effects in one write to the state, in bytes.
+const APPLY_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// Adapts [`ShardState`] to openraft.
+pub(crate) struct StateMachine {
+    shard_id: u32,
+    state: Arc<ShardState>,
+    /// Has the proposals that were deferred.
+    log: LogStore,
+    fence: pb::StoredFence,
+    snapshots: PathBuf,
+    current: CurrentSnapshot,
+    applied: Arc<AppliedIndex>,
+    stops: Arc<ApplyStops>,
+    splits: Arc<Splits>,
+    /// The position after the last staged entry, apart from its index and fence.
+    position: pb::LogCursor,
+    positions: Arc<Positions>,
+    /// The last write of buffered effects to RocksDB, if it may still be running.
+    write_back: Option<JoinHandle<Result<(), StorageError>>>,
+    skipped: metrics::Counter,
+    applied_proposals: metrics::Counter,
+}
+
+impl StateMachine {
+    pub(crate) fn open(
+        shard_id: u32,
+        state: Arc<ShardState>,
+        log: LogStore,
+        snapshots: PathBuf,
+        applied: Arc<AppliedIndex>,
+        stops: Arc<ApplyStops>,
+        splits: Arc<Splits>,
+    ) -> io::Result<Self> {
+        let fence = read_fence(&state)?;
+        splits.load(&state)?;
+        applied.set_next(next_index(&state));
+        let shard = shard_id.to_string();
+        let (position, positions) = (position_of(shard_id, &state, fence)?, Arc::new(Positions::default()));
+        positions.reset(position);
+        Ok(StateMachine {
+            position,
+            positions,
+            shard_id,
+            state,
+            log,
+            fence,
+            snapshots,
+            current: CurrentSnapshot::default(),
+            applied,
+            stops,
+            splits,
+            write_back: None,
+            skipped: metrics::counter!("cirrus_proposals_skipped_total", "shard" => shard.clone()),
+            applied_proposals: metrics::counter!("cirrus_proposals_applied_total", "shard" => shard),
+        })
+    }
+
+    pub(crate) fn positions(&self) -> Arc<Positions> {
+        self.positions.clone()
+    }
+
+    fn own(&self) -> OwnState {
+        OwnState { state: self.state.clone(), folder: self.snapshots.clone() }
+    }
+
+    /// Adds one entry to the batch, and returns its result.
+    fn stage(&mut self, staged: &mut Staged, log_id: &LogId, payload: Payload) -> io::Result<ApplyOutcome> {
+        staged.batch.applied = log_id_to_pb(log_id);
+        match payload {
+            Payload::Blank => {}
+            Payload::Membership(membership) => {
+                staged.batch.membership = Some(pb::StoredMembership {
+                    log_id: Some(log_id_to_pb(log_id)),
+                    membership: Some(membership_to_pb(&membership)),
+                });
+            }
+            // An empty entry has no effects. A leader commits one only to derive the id of a new replica from its index.
+            Payload::Normal(ProposalBytes::Loaded(bytes)) if bytes.is_empty() => {}
+            Payload::Normal(ProposalBytes::Deferred) => unreachable!("a proposal is loaded before it is staged"),
+            Payload::Normal(ProposalBytes::Loaded(bytes)) => {
+                let size = bytes.len();
+                let proposal = pb::Proposal::decode(bytes).map_err(|error| Malformed::new("Proposal", error))?;
+                if !admits(&self.fence, log_id.leader_id.term, &proposal) {
+                    self.skipped.increment(1);
+                    tracing::warn!(
+                        shard = self.shard_id,
+                        index = log_id.index,
+                        term = log_id.leader_id.term,
+                        proposal_term = proposal.term,
+                        sequence = proposal.sequence,
+                        "fenced off a proposal"
+                    );
+                    return Ok(ApplyOutcome::Skipped);
+                }
+                self.fence = pb::StoredFence { term: proposal.term, sequence: proposal.sequence };
+                self.applied_proposals.increment(1);
+                if !proposal.effects.is_empty() {
+                    self.position.clock_ms = self.position.clock_ms.max(proposal.clock_ms);
+                }
+                self.position.slots = proposal.own_slots.map(pb::OwnSlots::range).or(self.position.slots);
+                if let Some(published) = &mut staged.published {
+                    published.push(pb::LoggedProposal { index: log_id.index, proposal: Some(proposal.clone()) });
+                }
+                staged.batch.effects.extend(proposal.effects);
+                staged.proposals += 1;
+                (staged.own_slots, staged.new_shard_head) = (proposal.own_slots, proposal.new_shard_head);
+                staged.bytes += size;
+            }
+        }
+        Ok(ApplyOutcome::Applied)
+    }
+
+    /// Writes the batch, and then sends the replies that waited for it.
+    async fn commit(&mut self, staged: Staged) -> io::Result<()> {
+        self.make_room().await?;
+        let Staged { mut batch, responses, proposals, own_slots, new_shard_head, published, bytes } = staged;
+        let applied_index = batch.applied.index;
+        if proposals > 0 {
+            batch.effects.push(pb::Effect {
+                table: pb::Table::Meta.into(),
+                key: Bytes::from_static(FENCE_KEY),
+                change: Some(pb::effect::Change::Put(self.fence.encode_to_vec().into())),
+            });
+        }
+        if let Some(own) = own_slots {
+            if let Some(head) = new_shard_head {
+                self.splits.split_off(&self.state, &mut batch, own.shard_count, head).await?;
+            }
+            self.splits.set(own_slots);
+        }
+        self.state.apply(&batch).map_err(into_io)?;
+        // The deleted leftovers of a split free their space only after a flush.
+        if own_slots.is_some_and(|own| !own.has_leftovers) {
+            self.flush().await?;
+        }
+        self.write_back_if_due().await?;
+        self.positions.advance(
+            pb::LogCursor { index: applied_index, fence: Some(self.fence), ..self.position },
+            bytes,
+            published,
+        );
+        self.applied.set_next(applied_index + 1);
+        for (responder, outcome) in responses {
+            responder.send(outcome);
+        }
+        Ok(())
+    }
+
+    /// Waits if the buffer has reached twice its intended size, which large values can cause. Without this wait, the state would write the
+    /// buffer back on this thread, which also carries heartbeats.
+    async fn make_room(&mut self) -> io::Result<()> {
+        while self.state.is_write_back_overdue() {
+            metrics::counter!("cirrus_state_write_stalls_total").increment(1);
+            // If no write-back is running, an earlier one may have failed. Start another, which will return the same error and so end this
+            // loop.
+            let running = self.write_back.take().unwrap_or_else(|| self.write_back());
+            running.await.map_err(io::Error::other)?.map_err(into_io)?;
+        }
+        Ok(())
+    }
+
+    fn write_back(&self) -> JoinHandle<Result<(), StorageError>> {
+        let state = self.state.clone();
+        threads::spawn_blocking(move || state.write_back())
+    }
+
+    /// Starts a flush on a blocking thread, once the running write-back has ended.
+    async fn flush(&mut self) -> io::Result<()> {
+        if let Some(running) = self.write_back.take() {
+            running.await.map_err(io::Error::other)?.map_err(into_io)?;
+        }
+        let state = self.state.clone();
+        self.write_back = Some(threads::spawn_blocking(move || state.flush()));
+        Ok(())
+    }
+
+    /// Starts to write back a full buffer on a blocking thread. If the last write-back failed, returns its error.
+    async fn write_back_if_due(&mut self) -> io::Result<()> {
+        if let Some(ended) = self.write_back.take_if(|running| running.is_finished()) {
+            ended.await.map_err(io::Error::other)?.map_err(into_io)?;
+        }
+        if self.write_back.is_none() && self.state.is_write_back_due() {
+            self.write_back = Some(self.write_back());
+        }
+        Ok(())
+    }
+}
+
+/// Entries that are collected for one write to the state.
+struct Staged {
+    batch: ApplyBatch,
+    responses: Vec<(ApplyResponder<TypeConfig>, ApplyOutcome)>,
+    proposals: usize,
+    /// From the last proposal. One that sets these ends the batch.
+    own_slots: Option<pb::OwnSlots>,
+    new_shard_head: Option<pb::Effect>,
+    bytes: usize,
+    /// Copies of the proposals, if somebody watches this shard's changes.
+    published: Option<Vec<pb::LoggedProposal>>,
+}
+
+impl Staged {
+    fn new(positions: &Positions) -> Self {
+        let published = positions.has_subscriber().then(Vec::new);
+        let batch = ApplyBatch { effects: Vec::new(), applied: pb::LogId::default(), membership: None };
+        Staged {
+            batch,
+            responses: Vec::new(),
+            proposals: 0,
+            own_slots: None,
+            new_shard_head: None,
+            bytes: 0,
+            published,
+        }
+    }
+}
+
+/// Whether a proposal in an entry with `entry_term` takes effect. `fence` describes the last proposal that took effect.
+pub(crate) fn admits(fence: &pb::StoredFence, entry_term: u64, proposal: &pb::Proposal) -> bool {
+    let last_in_term = if fence.term == proposal.term { fence.sequence } else { 0 };
+    proposal.term == entry_term && proposal.sequence == last_in_term + 1
+}
+
+pub(crate) fn read_fence(state: &ShardState) -> io::Result<pb::StoredFence> {
+    match state.get(pb::Table::Meta, FENCE_KEY).map_err(into_io)? {
+        Some(bytes) => Ok(pb::StoredFence::decode(bytes).map_err(|error| Malformed::new("StoredFence", error))?),
+        None => Ok(pb::StoredFence::default()),
+    }
+}
+
+fn position_of(shard_id: u32, state: &ShardState, fence: pb::StoredFence) -> io::Result<pb::LogCursor> {
+    let ShardHead { clock_ms, own_slots, .. } = ShardHead::load(&StateView(state)).map_err(io::Error::other)?;
+    let (index, slots) = (next_index(state).saturating_sub(1), own_slots.map(pb::OwnSlots::range));
+    Ok(pb::LogCursor { shard_id, index, fence: Some(fence), slots, clock_ms, commands_read: 0 })
+}
+
+pub(crate) fn next_index(state: &ShardState) -> u64 {
+    state.applied().log_id.map_or(0, |applied| applied.index + 1)
+}
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotSource;
+    type SnapshotBuilder = SnapshotBuilder;
+
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
+        let applied = self.state.applied();
+        Ok((applied.log_id.as_ref().map(log_id_from_pb), stored_membership_from_pb(applied.membership)?))
+    }
+
+    async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
+    where
+        Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
+    {
+        let mut staged = Staged::new(&self.positions);
+        let mut waiting = false;
+        let mut deferred = DeferredReader::default();
+        while let Some(item) = entries.next().await {
+            let (entry, responder) = item?;
+            let entry = deferred.load(&self.log, entry).await?;
+            let index = entry.log_id.index;
+            let outcome = self.stage(&mut staged, &entry.log_id, entry.payload)?;
+            if let Some(responder) = responder {
+                staged.responses.push((responder, outcome));
+            }
+            waiting = true;
+            let stops_here = self.stops.are_at(index);
+            if staged.bytes >= APPLY_BYTES_MAX || staged.own_slots.is_some() || stops_here {
+                self.commit(std::mem::replace(&mut staged, Staged::new(&self.positions))).await?;
+                waiting = false;
+            }
+            if stops_here {
+                self.stops.stop_at(index).await;
+            }
+        }
+        if waiting {
+            self.commit(staged).await?;
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
+        SnapshotBuilder { own: self.own(), current: self.current.clone() }
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotSource) -> Result<(), io::Error> {
+        let state = self.state.clone();
+        let (meta, directory) = snapshot.files(meta.clone()).await?;
+        self.splits.forget();
+        threads::spawn_blocking(move || state.install(directory.path()))
+            .await
+            .map_err(io::Error::other)?
+            .map_err(into_io)?;
+        self.fence = read_fence(&self.state)?;
+        self.position = position_of(self.shard_id, &self.state, self.fence)?;
+        self.positions.reset(self.position);
+        self.splits.load(&self.state)?;
+        self.applied.set_next(next_index(&self.state));
+        tracing::info!(shard = self.shard_id, last = ?meta.last_log_id, "installed a snapshot");
+        // Store the snapshot's position. If this replica becomes the leader after purging entries that a follower needs, it must have a
+        // snapshot to send, or the group fails.
+        self.current.advance(meta);
+        Ok(())
+    }
+
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> Result<Option<openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotSource>>, io::Error> {
+        Ok(self.current.get().map(|meta| Snapshot { meta, snapshot: SnapshotSource::Own(self.own()) }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn proposal(term: u64, sequence: u64) -> pb::Proposal {
+        pb::Proposal { term, sequence, ..Default::default() }
+    }
+
+    #[test]
+    fn the_fence_admits_only_the_chain_of_the_entrys_own_term() {
+        let fence = pb::StoredFence { term: 5, sequence: 3 };
+        let cases = [
+            (5, proposal(5, 4), true, "the next of the same term"),
+            (5, proposal(5, 3), false, "a repeat"),
+            (5, proposal(5, 5), false, "its predecessor was rejected"),
+            (6, proposal(5, 4), false, "evaluated in an earlier term"),
+            (6, proposal(6, 1), true, "the first of a new term"),
+            (6, proposal(6, 2), false, "a new term must start at 1"),
+        ];
+        for (entry_term, proposal, expected, why) in cases {
+            assert_eq!(admits(&fence, entry_term, &proposal), expected, "{why}");
+        }
+    }
+}

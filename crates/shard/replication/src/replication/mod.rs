@@ -1,0 +1,346 @@
+//! Manages the node's Raft groups: starts them, serves requests from peers, restarts failed groups, and stops all groups at shutdown.
+
+mod begin;
+mod failover;
+mod groups;
+mod hand_over;
+mod heartbeats;
+mod install;
+mod ownership;
+mod peers;
+mod read_rounds;
+mod recover;
+mod remove;
+mod replica_files;
+mod serve;
+mod split;
+mod supervisor;
+#[cfg(test)]
+mod tests;
+mod trimming;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+use cirrus_platform::{Machine, threads};
+use cirrus_proto::Failure;
+use cirrus_proto::cipher::Cipher;
+use cirrus_proto::internal::v1 as pb;
+use cirrus_proto::internal::v1::LogOwner;
+use cirrus_proto::limits::CurrentLimits;
+use cirrus_storage::{SharedResources, StorageConfig, remove_directory};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{Semaphore, mpsc};
+use tonic::{Status, Streaming};
+
+use crate::health::clock::{NodeClock, keep_correct};
+use crate::health::disk_health::DiskHealth;
+use crate::health::disk_reports;
+use crate::health::disk_space::{self, DiskSpace, ReadDiskUsage};
+use crate::node::{Incarnation, Node};
+use crate::raft::completions::Completions;
+use crate::replication::failover::replace_ended_leaders;
+use crate::replication::groups::Groups;
+use crate::replication::hand_over::HandOver;
+use crate::replication::heartbeats::share_heartbeats;
+use crate::replication::install::receive_snapshot;
+use crate::replication::ownership::claim_log;
+use crate::replication::read_rounds::run_read_rounds;
+use crate::replication::replica_files::ReplicaFiles;
+use crate::replication::serve::serve;
+use crate::replication::supervisor::{Restarts, stop_groups_if_log_fails, stop_outdated};
+use crate::replication::trimming::keep_logs_short;
+use crate::shard::evaluator::Evaluator;
+use crate::shard::read_index::ReadIndex;
+use crate::shard::transactions::Handover;
+use crate::shard::{Shard, ShardContext};
+use crate::snapshot::followers::TRANSFERS_MAX;
+use crate::timing::Timing;
+use crate::transport::links::Links;
+use crate::transport::peer_records::{PeerRecordsFile, keep_peer_records};
+use crate::transport::peers::Peers;
+
+pub use self::groups::WantedReplica;
+
+/// Settings of a node's replication.
+#[derive(Clone)]
+pub struct ReplicationConfig {
+    /// The node's id, which is never reused within a cluster.
+    pub node_id: u64,
+    /// The gRPC address at which other nodes reach this one, in the form host:port.
+    pub address: String,
+    /// The HTTP address at which other nodes reach this one, in the form host:port.
+    pub http_address: String,
+    /// The expected owner of the log in `data_dir`; `None` for a node without data.
+    pub owner: Option<LogOwner>,
+    /// 16 random bytes, which become the node's incarnation if it has no data yet.
+    pub new_incarnation: [u8; 16],
+    /// A random number that identifies this start.
+    pub start_id: u64,
+    /// The directory that contains `log/`, `shards/N/` and `snapshots/N/`.
+    pub data_dir: PathBuf,
+    /// Settings for heartbeats, elections and snapshots.
+    pub timing: Timing,
+    /// The size of mailboxes, and limits for evaluation.
+    pub limits: CurrentLimits,
+    /// Sizes of caches and buffers, which all shards of the node share.
+    pub storage: StorageConfig,
+    /// Opens and seals data at rest; `None` if the node does not encrypt.
+    pub cipher: Option<Arc<dyn Cipher>>,
+    /// The machine on which the node runs.
+    pub machine: Machine,
+    /// Reads the usage of the disk that holds `data_dir`.
+    pub disk_usage: ReadDiskUsage,
+}
+
+/// Creates a shard's evaluator, when it is first needed and after a panic.
+pub type MakeEvaluator = Arc<dyn Fn(u32) -> Box<dyn Evaluator> + Send + Sync>;
+
+/// All replicas that this node holds.
+pub struct Replication {
+    config: ReplicationConfig,
+    opened: Instant,
+    context: ShardContext,
+    files: ReplicaFiles,
+    groups: Arc<Groups>,
+    peer_records: Arc<PeerRecordsFile>,
+    make_evaluator: MakeEvaluator,
+    restarts: Restarts,
+    handovers: parking_lot::Mutex<Option<mpsc::UnboundedReceiver<Handover>>>,
+}
+
+impl Replication {
+    /// Opens the node's log, and records one more start in it. After that, start each shard with [`Replication::start_shard`]. The returned
+    /// receiver reports replicas that are not running although a leader sends them entries. Call [`Replication::begin_replica`] for those
+    /// that should run.
+    ///
+    /// # Errors
+    /// NODE_CONFLICT if the log is missing, outdated, or another node's; INTERNAL if the data directory cannot be used.
+    pub fn open(
+        config: ReplicationConfig,
+        make_evaluator: MakeEvaluator,
+    ) -> Result<(Arc<Replication>, mpsc::Receiver<WantedReplica>), Failure> {
+        describe_metrics();
+        let problem = |error| Failure::internal(format!("{}: {error}", config.data_dir.display()));
+        let resources = SharedResources::on(config.machine.disk.clone(), config.storage.clone())
+            .map_err(|error| problem(error.to_string()))?
+            .with_cipher(config.cipher.clone());
+        let log_dir = config.data_dir.join("log");
+        let (log, owner, owner_record) = claim_log(&log_dir, &config)?;
+        let restarted = owner.starts > 1;
+        let own = Node {
+            node_id: config.node_id,
+            incarnation: Incarnation::from_bytes(&owner.incarnation).map_err(|error| problem(error.to_string()))?,
+            starts: owner.starts,
+            address: config.address.clone(),
+            http_address: config.http_address.clone(),
+        };
+        let clock = NodeClock::new(config.machine.clock.clone());
+        tokio::spawn(keep_correct(Arc::downgrade(&clock)));
+        let space = DiskSpace::new(config.disk_usage.clone(), config.storage.disk_reserve_bytes);
+        tokio::spawn(disk_space::watch(Arc::downgrade(&space)));
+        let peers = Arc::new(Peers::new(own, owner_record, config.start_id, Arc::downgrade(&log), clock, space));
+        let (peer_records, records) = PeerRecordsFile::open(config.machine.disk.clone(), &config.data_dir);
+        let peer_records = Arc::new(peer_records);
+        peers.recall(records);
+        // Remove snapshots that are left over from an earlier run of the node.
+        remove_directory(&*config.machine.disk, &config.data_dir.join("snapshots")).map_err(Failure::internal)?;
+        let (handover_sender, handovers) = mpsc::unbounded_channel();
+        let context = ShardContext {
+            handovers: handover_sender,
+            log: log.clone(),
+            links: Arc::new(Links::new(peers.clone(), config.machine.connector.clone())),
+            timing: config.timing.clone(),
+            limits: config.limits.clone(),
+            reads: ReadIndex::new(config.limits.get().mailbox_commands),
+            completions: Completions::start(),
+            transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)),
+            timer_notice: Arc::default(),
+        };
+        let silence = Duration::from_millis(config.timing.election_max_ms);
+        let (wanted, wanted_receiver) = mpsc::channel(64);
+        let groups = Arc::new(Groups::new(log, restarted.then(|| Instant::now() + silence), wanted));
+        let rounds = run_read_rounds(context.reads.clone(), Arc::downgrade(&groups), context.links.clone(), silence);
+        tokio::spawn(rounds);
+        tokio::spawn(replace_ended_leaders(Arc::downgrade(&groups), peers.clone()));
+        tokio::spawn(share_heartbeats(Arc::downgrade(&groups), context.links.clone(), config.timing.clone()));
+        tokio::spawn(stop_outdated(Arc::downgrade(&groups), peers.clone()));
+        tokio::spawn(stop_groups_if_log_fails(Arc::downgrade(&groups)));
+        tokio::spawn(keep_peer_records(Arc::downgrade(&peer_records), peers));
+        tokio::spawn(keep_logs_short(
+            Arc::downgrade(&groups),
+            Arc::downgrade(&context.log),
+            context.links.clone(),
+            config.timing.clone(),
+        ));
+        let replication = Arc::new(Replication {
+            handovers: Some(handovers).into(),
+            context,
+            files: ReplicaFiles::new(config.data_dir.clone(), config.machine.disk.clone(), resources),
+            groups,
+            peer_records,
+            make_evaluator,
+            restarts: Restarts::default(),
+            opened: Instant::now(),
+            config,
+        });
+        Ok((replication, wanted_receiver))
+    }
+
+    /// Returns the commands that need other shards, as the executors find them. Only the first call gets them.
+    pub fn take_handovers(&self) -> Option<mpsc::UnboundedReceiver<Handover>> {
+        self.handovers.lock().take()
+    }
+
+    /// Returns this node's identity, as others know it.
+    pub fn node(&self) -> &Node {
+        self.context.links.peers().own()
+    }
+
+    /// Returns the node's clock.
+    pub fn clock(&self) -> &Arc<NodeClock> {
+        self.context.links.peers().clock()
+    }
+
+    /// Returns the free space below which this node stores no new data.
+    pub fn disk_reserve_bytes(&self) -> u64 {
+        self.context.links.peers().space().reserved()
+    }
+
+    /// Returns the nodes whose disks are nearly full.
+    pub fn low_on_space(&self) -> BTreeSet<u64> {
+        self.context.links.peers().space().low_nodes(self.config.node_id)
+    }
+
+    /// Returns the owner that is recorded in the log. The same owner must also be stored in the file IDENTITY.
+    pub fn owner(&self) -> LogOwner {
+        let own = self.node();
+        LogOwner { incarnation: own.incarnation.to_bytes(), starts: own.starts }
+    }
+
+    /// Returns the condition of this node's disk.
+    pub fn disk(&self) -> DiskHealth {
+        DiskHealth::of(&self.context.log)
+    }
+
+    /// Returns the condition of each reachable node's disk.
+    pub fn disks(&self) -> BTreeMap<u64, DiskHealth> {
+        disk_reports::disks(&self.context.log, self.context.links.peers())
+    }
+
+    /// Returns the nodes that should lead no shard, because their disks hang, have failed or are nearly full.
+    pub fn unfit_to_lead(&self) -> BTreeSet<u64> {
+        disk_reports::unfit_to_lead(&self.context.log, self.context.links.peers())
+    }
+
+    /// Returns what is wrong with each replica on this node whose data is unusable. A replica stays in this list until its shard's leader
+    /// has replaced it.
+    pub fn lost_replicas(&self) -> BTreeMap<u32, String> {
+        self.groups.lost()
+    }
+
+    /// Returns the shards that have ever had a replica on this node.
+    pub fn stored_shards(&self) -> Vec<u32> {
+        let mut shard_ids = self.context.log.shard_ids();
+        shard_ids.retain(|shard_id| self.context.log.replica_id(*shard_id) > 0);
+        shard_ids
+    }
+
+    /// Returns the running replica of a shard.
+    pub fn shard(&self, shard_id: u32) -> Option<Arc<Shard>> {
+        self.groups.get(shard_id)
+    }
+
+    /// Returns every running replica by shard.
+    pub fn shards(&self) -> BTreeMap<u32, Arc<Shard>> {
+        self.groups.all()
+    }
+
+    /// Is notified if a shard that this node leads has a timer or a message that is due soon. Only one task may wait for it.
+    pub fn timer_notice(&self) -> &tokio::sync::Notify {
+        &self.context.timer_notice
+    }
+
+    /// Returns the reason why the node cannot continue, if it failed.
+    pub fn failed(&self) -> Option<String> {
+        let of_log = || self.context.log.failure().map(|failure| format!("the log failed: {failure}"));
+        self.restarts.failure().or_else(of_log)
+    }
+
+    /// Serves a peer's link, a connection that begins with [`LINK_FIRST_BYTE`](crate::LINK_FIRST_BYTE), until it ends.
+    pub fn serve_link<S>(
+        &self,
+        stream: S,
+        certified_id: Option<u64>,
+    ) -> impl Future<Output = ()> + Send + 'static + use<S>
+    where
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
+        serve(self.context.links.peers().clone(), self.groups.clone(), stream, certified_id)
+    }
+
+    /// Receives a snapshot from a leader and installs it.
+    ///
+    /// # Errors
+    /// INVALID_ARGUMENT for an incomplete transfer, UNAVAILABLE if there is no such replica.
+    pub async fn serve_snapshot(
+        &self,
+        incoming: Streaming<pb::SnapshotChunk>,
+        certified_id: Option<u64>,
+    ) -> Result<pb::InstallSnapshotResponse, Status> {
+        let space = self.context.links.peers().space();
+        receive_snapshot(&self.groups, &self.files, space, incoming, certified_id).await
+    }
+
+    /// Hands over the leadership of every shard that has another reachable voter, and waits until the new leader has taken over.
+    /// `preferred` suggests a voter, which is chosen if it is ready. All groups keep running, but no longer start elections.
+    pub async fn hand_over(&self, bound: Duration, preferred: impl Fn(u32, &BTreeSet<u64>) -> Option<u64>) {
+        HandOver::new(&self.context.links, &self.context.log).run(&self.shards(), bound, preferred).await;
+    }
+
+    /// Stops the groups that this node leads without a quorum, so that requests waiting for a commit are answered immediately instead of at
+    /// their deadline.
+    pub async fn stop_stranded(&self) {
+        HandOver::new(&self.context.links, &self.context.log).stop_stranded(&self.shards()).await;
+    }
+
+    /// Stops every group, and flushes its state. Call [`Replication::hand_over`] first.
+    pub async fn shutdown(&self) {
+        let shards = self.shards();
+        futures::future::join_all(shards.values().map(|shard| shard.stop())).await;
+        self.groups.clear();
+        self.peer_records.store(self.context.links.peers()).await;
+        self.context.links.close();
+        let flushed = shards.into_iter().map(async |(shard_id, shard)| {
+            let state = shard.state().clone();
+            match threads::spawn_blocking(move || state.flush()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::warn!(shard = shard_id, %error, "not flushed; the log has it all"),
+                Err(error) => tracing::warn!(shard = shard_id, %error, "not flushed; the log has it all"),
+            }
+        });
+        // Flush all states at the same time, since each flush mostly waits for the disk.
+        futures::future::join_all(flushed).await;
+    }
+}
+
+fn describe_metrics() {
+    metrics::describe_histogram!("cirrus_batch_commands", "Commands in a proposal");
+    metrics::describe_histogram!("cirrus_commit_seconds", "From a proposal until the leader has applied it");
+    metrics::describe_histogram!("cirrus_evaluate_seconds", "Time for evaluating the commands of a proposal");
+    metrics::describe_histogram!("cirrus_lock_wait_seconds", "How long commands that met a lock have waited");
+    metrics::describe_histogram!("cirrus_read_index_reads", "Reads that one round of messages confirmed");
+    metrics::describe_counter!("cirrus_commands_yielded_total", "Slow commands that let others pass");
+    metrics::describe_counter!("cirrus_evaluator_panics_total", "Commands that caused a panic");
+    metrics::describe_counter!("cirrus_group_failures_total", "Raft groups that failed and were restarted");
+    metrics::describe_counter!("cirrus_proposals_applied_total", "Proposals that took effect");
+    metrics::describe_counter!("cirrus_proposals_skipped_total", "Proposals of deposed leaders that were skipped");
+    metrics::describe_counter!("cirrus_replicas_lost_total", "Replicas whose files were unusable");
+    metrics::describe_counter!("cirrus_replicas_removed_total", "Replicas that were deleted after a move");
+    metrics::describe_counter!("cirrus_splits_total", "Replicas of new shards that were split off");
+    metrics::describe_counter!("cirrus_early_elections_total", "Attempts to replace a leader whose process had ended");
+    metrics::describe_counter!("cirrus_vote_requests_total", "Requests for a vote or a pre-vote that this node sent");
+}

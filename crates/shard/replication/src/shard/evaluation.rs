@@ -1,0 +1,177 @@
+//! Chooses the threads on which batches and preparations run.
+//!
+//! If all commands of a batch are expected to be quick, they are evaluated on the executor's thread, since moving a batch to another thread
+//! costs more than evaluating most commands. But the executor's thread belongs to the runtime, whose threads also carry heartbeats and must
+//! not wait for users' code. A batch with a command that may run long is therefore evaluated on the shard's own thread: it moves there with
+//! everything that evaluation needs, and returns afterwards. If a command turns out to be slow on the executor's thread, or needs the disk,
+//! which may hang, it is stopped and evaluated again on the shard's thread.
+//!
+//! If a command panics, its client gets a final error, so that the command is not sent again to the next leader. The evaluator is dropped,
+//! and the next batch gets a new one. If the evaluator cannot be created or the thread cannot be started, the executor ends, and its group
+//! is restarted ([decision 28](../../../../../docs/decisions/0028-a-panic-costs-its-command.md)).
+
+use std::sync::Arc;
+use std::sync::mpsc;
+
+use cirrus_kv::transactions::{Interruption, Isolation};
+use cirrus_kv::{ShardHead, Transaction, View, describe};
+use cirrus_platform::threads;
+use cirrus_proto::Failure;
+use cirrus_proto::limits::{CurrentLimits, Limits};
+use cirrus_storage::ShardState;
+use tokio::sync::oneshot;
+
+use crate::health::clock::ShardClock;
+use crate::shard::batcher::{Batch, BatchInput, Batcher, EvaluatorFactory, catch_panic, fault};
+use crate::shard::evaluator::ThreadKind;
+use crate::shard::mailbox::Mailbox;
+use crate::shard::scheduler::{Event, PreparationJob, Prepared, RemoteView, Scheduler};
+use crate::shard::term::Leadership;
+use crate::shard::transactions::run::OpenIds;
+use crate::state_view::SnapshotView;
+
+/// The error that is returned if evaluation cannot continue.
+pub(crate) struct EvaluationError {
+    pub(crate) failure: Failure,
+    /// The commands that are still waiting. `None` if they were lost as well.
+    pub(crate) scheduler: Option<Box<Scheduler>>,
+}
+
+/// Evaluates a shard's batches, one at a time.
+pub(crate) struct Evaluation {
+    shard_id: u32,
+    state: Arc<ShardState>,
+    limits: CurrentLimits,
+    /// `None` while the shard's thread uses it, and also after an error has destroyed it ([`EvaluationError`]).
+    batcher: Option<Box<Batcher>>,
+    /// The shard's own thread. It is started for the first batch that may run long, and ends when this sender is dropped.
+    own_thread: Option<mpsc::Sender<Job>>,
+}
+
+/// A batch to evaluate on the shard's thread.
+struct Job {
+    batcher: Box<Batcher>,
+    input: BatchInput,
+    done: oneshot::Sender<(Box<Batcher>, BatchInput, Batch)>,
+}
+
+impl Evaluation {
+    pub(crate) fn new(
+        shard_id: u32,
+        make: EvaluatorFactory,
+        state: Arc<ShardState>,
+        clock: Arc<ShardClock>,
+        limits: CurrentLimits,
+        open: OpenIds,
+    ) -> Self {
+        let batcher = Batcher {
+            shard_id,
+            make,
+            evaluator: None,
+            state: state.clone(),
+            clock,
+            limits: limits.clone(),
+            open,
+            needs_own_thread: false,
+        };
+        Evaluation { shard_id, state, limits, batcher: Some(Box::new(batcher)), own_thread: None }
+    }
+
+    /// Drops the evaluator when leadership ends. Its caches hold users' data unencrypted, and only a leader's evaluator learns of erasures.
+    pub(crate) fn drop_evaluator(&mut self) {
+        let Some(batcher) = &mut self.batcher else { return };
+        if let Some(evaluator) = batcher.evaluator.take() {
+            // Closing a thousand databases takes a while.
+            threads::spawn_blocking(move || drop(evaluator));
+        }
+    }
+
+    /// Runs a slow command's preparation on another thread. It sees a snapshot of the state, and the effects that are in flight now.
+    pub(crate) fn prepare(&self, leading: &Leadership, job: PreparationJob, mailbox: Mailbox) {
+        let shard = self.shard_id;
+        let state = self.state.clone();
+        let limits = self.limits.get();
+        let overlay = leading.overlay.clone();
+        let head = leading.head;
+
+        threads::spawn_blocking(move || {
+            let pinned = state.pin();
+            let applied = SnapshotView(pinned.snapshot(), state.cipher());
+            let place = job.place;
+            let outcome = catch_panic(|| run_preparation(job, &overlay.over(&applied), head, &limits));
+            let prepared = outcome.unwrap_or_else(|panic| {
+                tracing::error!(shard, panic, "the preparation of a slow command panicked");
+                Prepared::Failed(fault())
+            });
+            mailbox.notify(Event::Prepared(place, prepared));
+        });
+    }
+
+    /// Evaluates waiting commands for the next proposal, in order. Adds their effects to the overlay, where later commands see them.
+    ///
+    /// # Errors
+    /// If the shard's evaluator cannot be created, or if its thread cannot be started or panics.
+    pub(crate) async fn next_batch(&mut self, mut input: BatchInput) -> Result<(BatchInput, Batch), EvaluationError> {
+        let panicked = |shard_id| EvaluationError {
+            failure: Failure::internal(format!("the thread that evaluates for shard {shard_id} panicked")),
+            scheduler: None,
+        };
+        let Some(mut batcher) = self.batcher.take() else { return Err(panicked(self.shard_id)) };
+        match batcher.choose_thread(&input.scheduler) {
+            // A simulation has no other threads, so it runs everything here.
+            Ok(thread) if thread == ThreadKind::Shared || threads::are_simulated() => {
+                let batch = batcher.fill_batch(&mut input, thread);
+                // Another leader may take over while commands are evaluated.
+                threads::simulated_delay().await;
+                self.batcher = Some(batcher);
+                return Ok((input, batch));
+            }
+            Ok(_) => {}
+            Err(failure) => return Err(EvaluationError { failure, scheduler: Some(input.scheduler) }),
+        }
+        let jobs = match &self.own_thread {
+            Some(jobs) => jobs,
+            None => match start_thread(self.shard_id) {
+                Ok(jobs) => self.own_thread.insert(jobs),
+                Err(failure) => return Err(EvaluationError { failure, scheduler: Some(input.scheduler) }),
+            },
+        };
+        let (done, evaluated) = oneshot::channel();
+        jobs.send(Job { batcher, input, done }).map_err(|_| panicked(self.shard_id))?;
+        let (batcher, input, batch) = evaluated.await.map_err(|_| panicked(self.shard_id))?;
+        self.batcher = Some(batcher);
+        Ok((input, batch))
+    }
+}
+
+fn start_thread(shard_id: u32) -> Result<mpsc::Sender<Job>, Failure> {
+    let (sender, jobs) = mpsc::channel::<Job>();
+    let serve = move || {
+        for Job { mut batcher, mut input, done } in jobs {
+            let batch = batcher.fill_batch(&mut input, ThreadKind::Own);
+            // If this fails, the executor was stopped. Dropping the batch then closes its reply channels, so its clients get an error.
+            let _ = done.send((batcher, input, batch));
+        }
+    };
+    threads::spawn(format!("shard-{shard_id}"), serve)
+        .map_err(|error| Failure::internal(format!("no thread for shard {shard_id}: {error}")))?;
+    Ok(sender)
+}
+
+/// Runs a preparation on a view that no longer changes.
+fn run_preparation(job: PreparationJob, view: &dyn View, head: ShardHead, limits: &Limits) -> Prepared {
+    let PreparationJob { command, remote, mut preparation, .. } = job;
+    let Some(RemoteView { data, boundary }) = remote else {
+        preparation.run(&mut Transaction::new(view, head, limits));
+        return Prepared::Done(preparation);
+    };
+
+    // Users' locks only matter when the command itself is evaluated.
+    let without_locks = ShardHead { lock_buckets: 0, ..head };
+    let isolation = Isolation::new(view, &without_locks, boundary, describe(&command).scope()).with_remote(&data);
+    preparation.run(&mut Transaction::isolated(&isolation, head, limits));
+    match isolation.take_interruption() {
+        Some(Interruption::Incomplete(needs)) => Prepared::Incomplete(needs),
+        Some(Interruption::Blocked(_)) | None => Prepared::Done(preparation),
+    }
+}

@@ -1,0 +1,291 @@
+//! The mailbox of an executor. It holds a limited number of commands.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_kv::transactions::Boundary;
+use cirrus_limiter::{Limiter, Permit, Tenant};
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, Reply};
+use cirrus_proto::{Failure, Reason};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+use crate::shard::evaluator::Preparation;
+use crate::shard::scheduler::{Event, LockRequest, Place};
+use crate::shard::submitted::{Submitted, Ticket};
+use crate::shard::transactions::run::Run;
+
+/// How long the client of a refused command should wait.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Until one part in this many of the mailbox is full, commands are not counted by user. That saves a lock and a table in the usual case.
+const UNSHARED_FRACTION: usize = 16;
+
+/// The outcome of a command. It is sent once a quorum has fsynced the effects and this replica has applied them.
+pub type CommandResult = Result<Executed, Failure>;
+
+/// A command that took effect.
+#[derive(Clone, Debug)]
+pub struct Executed {
+    /// The reply for the client.
+    pub reply: Reply,
+    /// The log index of the entry that carried its effects.
+    pub applied_index: u64,
+}
+
+/// Names a sequence of commands that must take effect in the order in which they were submitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PipelineId(u64);
+
+impl PipelineId {
+    /// Returns an id that no other pipeline in this process has.
+    pub fn unique() -> PipelineId {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        PipelineId(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
+/// A command on its way to the executor.
+pub(crate) struct Envelope {
+    /// The command. It is shared with the caller, who may have to send it to another node.
+    pub(crate) command: Arc<Command>,
+    pub(crate) deadline: Instant,
+    pub(crate) reply_to: oneshot::Sender<CommandResult>,
+    pub(crate) span: tracing::Span,
+    pub(crate) ticket: Arc<Ticket>,
+    /// Its room in the mailbox.
+    pub(crate) permit: Option<Permit>,
+    /// The user of a command that does not name one, such as a schedule's.
+    pub(crate) on_behalf_of: Option<Bytes>,
+    pub(crate) pipeline: Option<PipelineId>,
+    /// Set once the command has had to wait.
+    pub(crate) place: Option<Place>,
+    /// The local lock that the command takes when it is done.
+    pub(crate) acquires: Option<Arc<LockRequest>>,
+    /// How often the command has yielded, and its last preparation, once that has run.
+    pub(crate) yields: u8,
+    pub(crate) preparation: Option<Box<dyn Preparation>>,
+    /// Where the shard ended when the command was last evaluated, if it can use other shards.
+    pub(crate) boundary: Option<Boundary>,
+    /// Set if this is a later run of a transaction across shards.
+    pub(crate) run: Option<Arc<Run>>,
+}
+
+impl Envelope {
+    /// Wraps a command, and returns the end at which its reply arrives.
+    #[inline]
+    pub(crate) fn new(shard_id: u32, command: Arc<Command>, deadline: Instant) -> (Box<Envelope>, Submitted) {
+        let (reply_to, reply) = oneshot::channel();
+        let ticket = Arc::new(Ticket::default());
+        let envelope = Box::new(Envelope {
+            command,
+            deadline,
+            reply_to,
+            span: tracing::Span::current(),
+            ticket: ticket.clone(),
+            permit: None,
+            on_behalf_of: None,
+            pipeline: None,
+            place: None,
+            acquires: None,
+            yields: 0,
+            preparation: None,
+            boundary: None,
+            run: None,
+        });
+        (envelope, Submitted { shard_id, reply, ticket, deadline })
+    }
+
+    /// Returns the user for whom the command counts: that of its first key or database. Empty if it has none.
+    #[inline]
+    pub(crate) fn user(&self) -> &[u8] {
+        self.on_behalf_of.as_deref().unwrap_or_else(|| cirrus_kv::describe(&self.command).scope().user())
+    }
+
+    /// Whether this is a later step of a SQL transaction. The commands that fill its user's share may be waiting for just that.
+    pub(crate) fn continues_sql_transaction(&self) -> bool {
+        matches!(self.command.kind, Some(Kind::SqlCommit(_))) && self.acquires.is_none()
+    }
+
+    /// Answers the client without evaluating the command. A client that has given up ignores this.
+    pub(crate) fn answer(self, result: CommandResult) {
+        let _ = self.reply_to.send(result);
+    }
+}
+
+/// A message for the executor.
+pub(crate) enum Message {
+    Command(Box<Envelope>),
+    /// This replica has won an election, and has applied everything up to the first entry of its term.
+    Lead {
+        term: u64,
+    },
+    /// The replica's leadership in this term has ended.
+    Follow {
+        term: u64,
+    },
+    /// A proposal has ended.
+    Settled {
+        term: u64,
+        sequence: u64,
+        outcome: Settlement,
+    },
+    Event(Box<Event>),
+    /// The window lets the next proposal leave, or the scheduler has something to do.
+    Due,
+    Stop,
+}
+
+/// How a proposal ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Settlement {
+    Applied,
+    /// The proposal will never take effect.
+    Rejected,
+    /// The proposal may or may not take effect.
+    Unknown,
+}
+
+/// The sending side of a mailbox. Only commands count towards its limit. Other messages need no limit, since the executor has only a few
+/// proposals in flight, and each event belongs to a command.
+#[derive(Clone)]
+pub(crate) struct Mailbox {
+    sender: mpsc::UnboundedSender<Message>,
+    limiter: Limiter,
+    capacity: usize,
+}
+
+/// Turns a limiter's refusal into the shard's. `doing` says what the counted commands do.
+pub(crate) fn mailbox_full(refusal: Failure, doing: &str) -> Failure {
+    let number = |name| refusal.metadata.get(name).map_or("?", String::as_str);
+    let message = format!(
+        "too many commands {doing}, in all or of this user: {}, and the limit is {} (limits.mailbox_commands)",
+        number("actual"),
+        number("limit"),
+    );
+    Failure { reason: Reason::MailboxFull, message, ..refusal }.retry_after(RETRY_DELAY)
+}
+
+impl Mailbox {
+    pub(crate) fn new(capacity: usize) -> (Mailbox, Inbox) {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        let limiter = Limiter::new("commands for a shard", capacity);
+        (Mailbox { sender, limiter, capacity }, Inbox { receiver })
+    }
+
+    /// Queues a command. Fails immediately if the mailbox is full, or the command's user has its share of it.
+    pub(crate) fn submit(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
+        let is_contended = self.limiter.in_use() >= self.capacity / UNSHARED_FRACTION;
+        let tenant = if is_contended { Tenant::of_user(envelope.user()) } else { Tenant::NONE };
+        let permit = self.limiter.try_acquire(tenant).map_err(|refusal| mailbox_full(refusal, "wait for the shard"))?;
+        self.send(envelope, permit)
+    }
+
+    /// Queues a step of a transaction that holds locks. The waiting commands may be waiting for just that, so it must not be refused.
+    pub(crate) fn submit_beyond_bound(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
+        self.send(envelope, self.limiter.acquire_beyond_limit())
+    }
+
+    #[inline]
+    fn send(&self, mut envelope: Box<Envelope>, permit: Permit) -> Result<(), Failure> {
+        envelope.permit = Some(permit);
+        let stopped = |_| Failure::new(Reason::ShuttingDown, "the shard's executor has stopped");
+        self.sender.send(Message::Command(envelope)).map_err(stopped)
+    }
+
+    /// Tells the scheduler of an event, unless the executor has stopped.
+    pub(crate) fn notify(&self, event: Event) {
+        self.tell(Message::Event(Box::new(event)));
+    }
+
+    /// Sends the executor a message, unless it has stopped.
+    pub(crate) fn tell(&self, message: Message) {
+        let _ = self.sender.send(message);
+    }
+
+    /// Waits until the executor is gone.
+    pub(crate) async fn closed(&self) {
+        self.sender.closed().await;
+    }
+
+    pub(crate) fn waiting(&self) -> usize {
+        self.limiter.in_use()
+    }
+
+    pub(crate) fn capacity(&self) -> usize {
+        self.capacity
+    }
+}
+
+/// Keeps the place of a command that has left the executor, until this is dropped.
+pub(crate) struct PlaceGuard {
+    pub(crate) place: Place,
+    pub(crate) mailbox: Mailbox,
+}
+
+impl Drop for PlaceGuard {
+    fn drop(&mut self) {
+        self.mailbox.notify(Event::Answered(self.place));
+    }
+}
+
+/// The receiving side of a mailbox.
+pub(crate) struct Inbox {
+    receiver: mpsc::UnboundedReceiver<Message>,
+}
+
+impl Inbox {
+    /// Waits for a message. Returns `None` once every sender is gone.
+    pub(crate) async fn wait(&mut self) -> Option<Message> {
+        self.receiver.recv().await
+    }
+
+    /// Returns the next message if one is waiting.
+    pub(crate) fn poll(&mut self) -> Option<Message> {
+        self.receiver.try_recv().ok()
+    }
+
+    /// Refuses further messages.
+    pub(crate) fn close(&mut self) {
+        self.receiver.close();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use cirrus_proto::v1::PutRequest;
+
+    use super::*;
+
+    fn envelope() -> Box<Envelope> {
+        Envelope::new(1, Arc::default(), Instant::now()).0
+    }
+
+    #[test]
+    fn one_user_cannot_fill_the_mailbox() {
+        let (mailbox, _inbox) = Mailbox::new(64);
+        let put = |user: &'static str| {
+            let command = Command::own(Kind::Put(PutRequest { key: user.into(), ..Default::default() }));
+            mailbox.submit(Envelope::new(1, Arc::new(command), Instant::now()).0)
+        };
+        let refusal = std::iter::repeat_with(|| put("ada")).find_map(Result::err).unwrap();
+        assert_eq!(refusal.reason, Reason::MailboxFull);
+        put("bob").unwrap();
+    }
+
+    #[test]
+    fn a_full_mailbox_refuses_and_says_when_to_retry() {
+        let (mailbox, mut inbox) = Mailbox::new(2);
+        mailbox.submit(envelope()).unwrap();
+        mailbox.submit(envelope()).unwrap();
+        let failure = mailbox.submit(envelope()).unwrap_err();
+        assert_eq!(failure.reason, Reason::MailboxFull);
+        assert!(failure.retry_after.is_some());
+        assert_eq!(mailbox.waiting(), 2);
+        drop(inbox.poll());
+        mailbox.submit(envelope()).unwrap();
+    }
+}

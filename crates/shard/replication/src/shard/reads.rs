@@ -1,0 +1,178 @@
+//! Reads of a replica: the barriers before a read of its state, and reads of its log and its hash.
+
+use std::time::Duration;
+
+use cirrus_kv::ShardHead;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, LogCursor, LogId, LogSegment, SweepExpired};
+use cirrus_proto::{Failure, Reason};
+use cirrus_storage::StateHash;
+use futures::future::BoxFuture;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::Shard;
+use super::history::LogTail;
+use crate::errors::no_quorum;
+use crate::raft::state_hash::{Pause, hash_paused};
+use crate::state_view::MemoryView;
+
+const SPLIT_POLL: Duration = Duration::from_millis(2);
+
+/// The state's applied log id, and the head that was read right after it.
+pub(super) type CachedHead = Mutex<Option<(Option<LogId>, ShardHead)>>;
+
+impl Shard {
+    /// Returns the state's head; `None` if reading it would need the disk, or fails. The head is cached until the state applies another
+    /// entry, since each read would otherwise need a second lookup in RocksDB.
+    pub fn head_in_memory(&self) -> Option<ShardHead> {
+        // The log id is read first, so that the head is at least as new.
+        let applied = self.state.applied_log_id();
+        let cached = self.head.lock().filter(|(log_id, _)| *log_id == applied);
+        cached.map(|(_, head)| head).or_else(|| {
+            let head = ShardHead::load(&MemoryView::new(&self.state)).ok()?;
+            *self.head.lock() = Some((applied, head));
+            Some(head)
+        })
+    }
+
+    /// Returns once reads of [`Shard::view`] are linearizable.
+    ///
+    /// # Errors
+    /// NOT_LEADER, NO_LEADER (no quorum), MAILBOX_FULL, DEADLINE_EXCEEDED.
+    pub async fn read_barrier(&self, deadline: Instant) -> Result<(), Failure> {
+        // A follower may have applied this entry already, and shown it to the caller.
+        let commit_index = self.followers.announced_commit_index();
+        self.bounded_read(deadline, self.reads.barrier(self.id)).await?;
+        if self.applied_next() > commit_index {
+            return Ok(());
+        }
+
+        // Boxed, since this is rare, and each read would otherwise need the memory for this future.
+        match Box::pin(self.wait_applied(commit_index, deadline)).await {
+            Ok(()) => Ok(()),
+            // The replica has stopped.
+            Err(_) if Instant::now() < deadline => Err(self.elsewhere()),
+            Err(_) => {
+                let text =
+                    format!("the leader of shard {} did not apply entry {commit_index} before the deadline", self.id);
+                Err(Failure::new(Reason::DeadlineExceeded, text))
+            }
+        }
+    }
+
+    /// Returns once the leader's lease covers reads. This is cheaper than [`Shard::read_barrier`], but relies on clocks that run at the
+    /// same rate.
+    ///
+    /// # Errors
+    /// Like [`Shard::read_barrier`].
+    pub fn lease_barrier(&self, deadline: Instant) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            // Only the group's own heartbeats renew the lease.
+            self.sleep.stay_awake();
+            let confirmed = async {
+                self.lease.confirm(self.id, &self.group, &self.applied).await?;
+                if self.holds_lease() { Ok(()) } else { self.reads.barrier(self.id).await }
+            };
+            self.bounded_read(deadline, confirmed).await
+        })
+    }
+
+    fn holds_lease(&self) -> bool {
+        let members = self.group.server_metrics().borrow_watched().membership_config.clone();
+        self.lease.is_held(self.replica_id, members.membership().get_joint_config())
+    }
+
+    /// Stores the shard's clock, so that later leaders agree about which values have expired. This replica must lead.
+    ///
+    /// # Errors
+    /// Like [`Shard::execute`], but never OUTCOME_UNKNOWN, since the caller only reads.
+    pub fn store_clock(&self, deadline: Instant) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            // A sweep removes expired values, and every change to the state also stores the clock. If many reads wait at the same time,
+            // their commands share one log entry.
+            let sweep = Command::own(Kind::SweepExpired(SweepExpired { limit: 1 }));
+            match self.execute(sweep, deadline).await {
+                Ok(_) => Ok(()),
+                Err(failure) if failure.reason == Reason::OutcomeUnknown => Err(no_quorum(self.id)),
+                Err(failure) => Err(failure),
+            }
+        })
+    }
+
+    /// Returns the position after the last applied entry. It has slots only if the shard has taken part in a split.
+    pub fn position(&self) -> LogCursor {
+        self.history.position()
+    }
+
+    /// Returns the earliest position from which the log can be read, with the slots of [`Shard::position`].
+    ///
+    /// # Errors
+    /// INTERNAL if the log is unreadable.
+    pub async fn first_position(&self) -> Result<LogCursor, Failure> {
+        self.history.first_position().await
+    }
+
+    /// Returns the next applied entries after a cursor. The segment is empty if there are none.
+    ///
+    /// # Errors
+    /// HISTORY_PURGED, also if the cursor does not fit the log; INTERNAL if the log is unreadable.
+    pub async fn read_log(&self, cursor: LogCursor) -> Result<LogSegment, Failure> {
+        self.history.read(cursor).await
+    }
+
+    /// Begins to pass on the entries that this replica applies. That ends an earlier tail.
+    pub fn tail_log(&self) -> LogTail {
+        self.history.tail()
+    }
+
+    /// Returns the hash of this replica's state after the entry at `index`. Reads the whole state on a blocking thread, at a rate of at
+    /// most `bytes_per_second` of keys and values. Dropping the future stops the hashing. If the replica is already past `index`, or a
+    /// snapshot installs a later state, the hash belongs to a later entry, which the result names.
+    ///
+    /// # Errors
+    /// DEADLINE_EXCEEDED if the entry is not applied within `wait`; INTERNAL if the state is unreadable.
+    pub async fn hash_state(&self, index: u64, wait: Duration, bytes_per_second: u64) -> Result<StateHash, Failure> {
+        let pause = self.pause_after(index, wait).await?;
+        hash_paused(self.state.clone(), pause, bytes_per_second).await
+    }
+
+    /// Waits until the entry at `index` is applied, and pauses the state machine there. Returns `None` if it has gone on already.
+    pub(crate) async fn pause_after(&self, index: u64, wait: Duration) -> Result<Option<Pause>, Failure> {
+        let applied = self.wait_applied(index, Instant::now() + wait);
+        self.apply_stops.pause_at(index, &self.applied, applied).await
+    }
+
+    async fn bounded_read(
+        &self,
+        deadline: Instant,
+        barrier: impl Future<Output = Result<(), Failure>>,
+    ) -> Result<(), Failure> {
+        // A read that arrives before a split is proposed needs no wait, since it can be ordered before the split.
+        while self.is_splitting() && self.leads() {
+            if Instant::now() >= deadline {
+                let text = format!("the deadline passed while shard {} was being split", self.id);
+                return Err(Failure::new(Reason::DeadlineExceeded, text));
+            }
+            Box::pin(tokio::time::sleep(SPLIT_POLL)).await;
+        }
+        if !self.leads() {
+            return Err(self.elsewhere());
+        }
+        match tokio::time::timeout_at(deadline, barrier).await {
+            Ok(Err(failure)) if failure.reason == Reason::NotLeader => Err(self.elsewhere()),
+            Ok(result) => result,
+            Err(_) => Err(Failure::new(
+                Reason::DeadlineExceeded,
+                format!("the leader of shard {} did not reach a quorum before the deadline", self.id),
+            )),
+        }
+    }
+
+    /// Whether this leader has proposed a split, and has not applied it. The followers may be faster, and the new shard may already accept
+    /// writes on their nodes. A read here would miss these writes.
+    fn is_splitting(&self) -> bool {
+        self.splits.proposed_in().is_some_and(|term| term == self.leader.borrow().term)
+    }
+}

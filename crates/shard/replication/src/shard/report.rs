@@ -1,0 +1,129 @@
+//! A replica's status: its role, its group's members, and the positions of their logs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cirrus_kv::ShardHead;
+use cirrus_proto::internal::v1::Survivor;
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver as _;
+
+use super::Shard;
+use crate::node::Node;
+use crate::raft::convert::membership_to_pb;
+use crate::transport::link::Target;
+
+/// A replica's status.
+#[derive(Clone, Debug, Default)]
+pub struct ShardReport {
+    /// "leader", "follower", "learner" or "candidate".
+    pub role: &'static str,
+    /// The newest term that this replica has seen.
+    pub term: u64,
+    /// The leader's node, if known.
+    pub leader: Option<u64>,
+    /// Nodes whose replica may vote.
+    pub voters: BTreeSet<u64>,
+    /// Nodes whose replica may not vote.
+    pub learners: BTreeSet<u64>,
+    /// Nodes with a replica that lost its data but still counts as a voter. While its replacement catches up, the node is also listed as a
+    /// learner.
+    pub lost_voters: BTreeSet<u64>,
+    /// Whether any learner has lost its data, or is on a node that also has a voter.
+    pub has_idle_learners: bool,
+    /// Whether a change of voters is running, or was interrupted.
+    pub is_changing: bool,
+    /// The index of the entry that last changed the members. The change is only certain once this entry is applied.
+    pub membership_index: u64,
+    /// The nodes of voters and learners.
+    pub nodes: BTreeMap<u64, Node>,
+    /// Index of the last entry in the log.
+    pub last_log_index: u64,
+    /// Index of the last entry that was applied to the state.
+    pub applied_index: u64,
+    /// On the leader: the index of the last entry that each node is known to have.
+    pub matched: BTreeMap<u64, u64>,
+}
+
+impl ShardReport {
+    /// On the leader: returns the number of entries that a node's replica lacks.
+    pub fn lag(&self, node_id: u64) -> u64 {
+        self.last_log_index.saturating_sub(self.matched.get(&node_id).copied().unwrap_or(0))
+    }
+}
+
+impl Shard {
+    /// Whether a replica may be on a node. One that this replica does not know may have been added by entries that it still lacks.
+    pub(crate) fn may_be_on(&self, replica_id: u64, node_id: u64) -> bool {
+        let members = self.group.server_metrics().borrow_watched().membership_config.clone();
+        members.membership().get_node(&replica_id).is_none_or(|node| node.node_id == node_id)
+    }
+
+    /// Describes this replica for a recovery.
+    pub fn survivor(&self) -> Survivor {
+        let membership = membership_to_pb(self.group.server_metrics().borrow_watched().membership_config.membership());
+        let (bounds, clock_ms) = (self.log.state(), self.position().clock_ms);
+        let last_log_id = bounds.last.or(bounds.last_purged);
+        let was_leader = self.log.vote().is_some_and(|vote| vote.committed && vote.replica_id == self.replica_id);
+        // A replica with an unreadable state cannot lead, so the recovery fails in a later step.
+        let head = ShardHead::load(&self.view()).unwrap_or_default();
+        Survivor {
+            own_slots: head.own_slots,
+            catalog_index: head.catalog_index,
+            security_index: head.security_index,
+            shard_id: self.id,
+            replica_id: self.replica_id,
+            last_log_id,
+            membership: Some(membership),
+            clock_ms,
+            was_leader,
+        }
+    }
+
+    /// Returns this replica's view of its group.
+    pub fn report(&self) -> ShardReport {
+        let metrics = self.group.metrics().borrow_watched().clone();
+        let membership = metrics.membership_config.membership();
+        let voters: BTreeSet<u64> = membership.voter_ids().collect();
+        let matched = metrics.replication.unwrap_or_default();
+        let mut report = ShardReport {
+            role: match metrics.state {
+                ServerState::Leader => "leader",
+                ServerState::Follower => "follower",
+                ServerState::Learner => "learner",
+                _ => "candidate",
+            },
+            term: metrics.current_term,
+            membership_index: metrics.membership_config.log_id().map_or(0, |changed| changed.index),
+            last_log_index: metrics.last_log_index.unwrap_or(0),
+            applied_index: metrics.last_applied.map_or(0, |applied| applied.index),
+            ..ShardReport::default()
+        };
+        report.is_changing = membership.get_joint_config().len() > 1;
+        let is_lost = |replica_id: &u64, node: &Node| {
+            self.links.is_gone(Target { shard_id: self.id, replica_id: *replica_id }, node)
+        };
+        // Look at voters first, since a node with a voter needs no learner.
+        let mut members: Vec<(&u64, &Node)> = membership.nodes().collect();
+        members.sort_by_key(|(replica_id, _)| !voters.contains(replica_id));
+        for (replica_id, node) in members {
+            let (node_id, votes) = (node.node_id, voters.contains(replica_id));
+            if metrics.current_leader == Some(*replica_id) {
+                report.leader = Some(node_id);
+            }
+            if votes && is_lost(replica_id, node) {
+                report.lost_voters.insert(node_id);
+            } else if is_lost(replica_id, node) || report.matched.contains_key(&node_id) {
+                report.has_idle_learners = true;
+            } else if report.nodes.contains_key(&node_id) {
+                // The group has two replicas on that node. The node runs only one of them, but this leader does not yet know which one.
+            } else {
+                if votes { &mut report.voters } else { &mut report.learners }.insert(node_id);
+                report.nodes.insert(node_id, node.clone());
+                if let Some(matched) = matched.get(replica_id).cloned().flatten() {
+                    report.matched.insert(node_id, matched.index);
+                }
+            }
+        }
+        report
+    }
+}

@@ -1,0 +1,175 @@
+//! Who waits for a lock, who gets it next, and who must begin again.
+//!
+//! There are two kinds of lock. Transactions across shards lock users, through the log. SQL transactions hold local locks. Most commands
+//! take neither, and only need all that they use to be free at one moment. Reservations make that moment come:
+//!
+//! | | database `one` | database `two` | a call that writes both |
+//! | --- | --- | --- | --- |
+//! | 1 | A holds it | B holds it | meets `one`, and reserves it |
+//! | 2 | A ends; C waits for the call | B holds it | meets `two`, and reserves it, too |
+//! | 3 | free | B ends; D waits for the call | runs |
+//! | 4 | C holds it | D holds it | |
+//!
+//! If B lasted for a minute, C would wait for a transaction that it has nothing to do with. So a reservation is only in force during its
+//! waiter's grace period (`Waiters::begin_grace`). The same period bounds how long a transaction that holds
+//! users' locks waits for a local lock, which also ends any deadlock between the two kinds.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_kv::transactions::{Blocked, Footprint};
+use cirrus_proto::internal::v1::command::Kind;
+use tokio::time::Instant;
+
+use super::waiters::{LockTimeout, Reservation, Wait};
+use super::{Place, Scheduler};
+use crate::shard::evaluator::WaitLimit;
+use crate::shard::mailbox::Envelope;
+use crate::shard::transactions::RunOutcome;
+
+/// A command that waits for users' locks is evaluated again after this time, since they may have been in a proposal that failed.
+const USER_LOCKS_RECHECK: Duration = Duration::from_secs(1);
+/// The same for one that waits for a reservation, which lapses without an event.
+const RESERVATION_RECHECK: Duration = Duration::from_millis(50);
+
+/// If the command's transaction holds users' locks, returns until when it may wait for further ones.
+pub(super) fn lock_holders_deadline(envelope: &Envelope) -> Option<Instant> {
+    match (&envelope.run, &envelope.command.kind) {
+        (Some(run), _) => run.parks_until,
+        (None, Some(Kind::Lock(lock))) if !lock.may_wait => Some(envelope.deadline),
+        (None, _) => None,
+    }
+}
+
+impl Scheduler {
+    /// Returns the command, unless it is known without evaluating it that a lock or a reservation is in its way.
+    #[inline]
+    pub(super) fn check_locks(&mut self, envelope: Box<Envelope>) -> Option<Box<Envelope>> {
+        if let Some(key) = self.find_held_local_lock(&envelope) {
+            self.wait_for_local_lock(envelope, key, WaitLimit::Deadline);
+            return None;
+        }
+        if let Some(reserver) = self.find_older_reserver(&envelope) {
+            self.wait_for_reservation(envelope, reserver);
+            return None;
+        }
+        Some(envelope)
+    }
+
+    fn find_held_local_lock(&self, envelope: &Envelope) -> Option<Bytes> {
+        let is_held = |key: &&Bytes| self.local_locks.holder(key).is_some();
+        if let Some(request) = &envelope.acquires {
+            return Some(&request.key).filter(is_held).cloned();
+        }
+        self.waiters.get(envelope.place?).reservation.local_locks.iter().find(is_held).cloned()
+    }
+
+    /// Only a command that takes a lock respects reservations. Any other is over before it could be in somebody's way.
+    fn find_older_reserver(&self, envelope: &Envelope) -> Option<Place> {
+        if let Some(request) = &envelope.acquires {
+            let age = envelope.place.map(Place::age);
+            return self.waiters.find_reserver(age, |reserved| reserved.local_locks.contains(&request.key));
+        }
+        let Some(Kind::Lock(lock)) = &envelope.command.kind else { return None };
+        let footprint = Footprint::of_lock(lock);
+        self.waiters.find_reserver(lock.age, |reserved| reserved.user_locks.overlaps(&footprint))
+    }
+
+    fn wait_for_reservation(&mut self, mut envelope: Box<Envelope>, reserver: Place) {
+        let place = self.waiters.enlist(&mut envelope);
+        if let Some(request) = &envelope.acquires {
+            self.reservation_of(place).local_locks.insert(request.key.clone());
+        }
+        if let Some(Kind::Lock(lock)) = &envelope.command.kind {
+            self.reserve_users(place, Footprint::of_lock(lock));
+        }
+        if lock_holders_deadline(&envelope).is_some() {
+            return self.return_to_coordinator(envelope, RunOutcome::Conflict);
+        }
+
+        self.waiters.get_mut(reserver).reservation.followers.insert(place);
+        self.block(envelope, Wait::Reservation, Instant::now() + RESERVATION_RECHECK);
+    }
+
+    /// Wait-die: whoever holds locks waits only for younger transactions, so no transactions wait for each other in a circle.
+    pub(super) fn wait_for_user_locks(&mut self, mut envelope: Box<Envelope>, blocked: Blocked) {
+        let now = Instant::now();
+        let place = self.waiters.enlist(&mut envelope);
+        self.reserve_users(place, blocked.footprint);
+
+        let mut due_at = now + USER_LOCKS_RECHECK;
+        if let Some(until) = lock_holders_deadline(&envelope) {
+            // A holder of the same age is this transaction's earlier attempt, whose release is on its way.
+            let own_age = Place::first_of(place.age());
+            let is_oldest = blocked.holders.values().all(|holder| own_age <= Place::first_of(*holder));
+            if !is_oldest || until <= now {
+                return self.return_to_coordinator(envelope, RunOutcome::Conflict);
+            }
+            due_at = due_at.min(until);
+        }
+        self.block(envelope, Wait::UserLocks { holders: blocked.holders.into_keys().collect() }, due_at);
+    }
+
+    pub(super) fn wait_for_local_lock(&mut self, mut envelope: Box<Envelope>, key: Bytes, limit: WaitLimit) {
+        let now = Instant::now();
+        let holder = self.local_locks.holder(&key).expect("no lock is released during a batch").clone();
+        let place = self.waiters.enlist(&mut envelope);
+        self.reservation_of(place).local_locks.insert(key);
+        self.waiters.begin_grace(place, holder.granted_at);
+
+        let waiter = self.waiters.get_mut(place);
+        waiter.wait = Wait::LocalLock { holder: holder.request.id };
+        match limit {
+            WaitLimit::Deadline => {}
+            WaitLimit::Timeout { after, failure } => {
+                waiter.lock_timeout = Some(LockTimeout { at: now + after, failure })
+            }
+            WaitLimit::WouldDeadlock => return self.return_to_coordinator(envelope, RunOutcome::Conflict),
+        }
+
+        let mut gives_up_at = envelope.deadline;
+        if let Some(timeout) = &waiter.lock_timeout {
+            if timeout.at <= now {
+                let failure = timeout.failure.clone();
+                return self.fail(envelope, failure);
+            }
+            gives_up_at = gives_up_at.min(timeout.at);
+        }
+        if let Some(until) = lock_holders_deadline(&envelope) {
+            gives_up_at = until.min(waiter.grace_until);
+            // In its home shard, a transaction keeps its reservation between attempts, so it need not keep others waiting at all.
+            if envelope.run.is_some() || gives_up_at <= now {
+                return self.return_to_coordinator(envelope, RunOutcome::Conflict);
+            }
+        }
+
+        holder.request.note_waiter(gives_up_at);
+        self.block(envelope, Wait::LocalLock { holder: holder.request.id }, gives_up_at);
+    }
+
+    fn reserve_users(&mut self, place: Place, footprint: Footprint) {
+        let is_first_wait = self.waiters.get(place).reservation.since.is_none();
+        if let Some(user) = footprint.users.first().filter(|_| is_first_wait) {
+            self.contention.note_wait(user);
+        }
+        self.reservation_of(place).user_locks.add(footprint);
+    }
+
+    /// Returns the reservation of a waiter that has just met a lock.
+    fn reservation_of(&mut self, place: Place) -> &mut Reservation {
+        let reservation = &mut self.waiters.get_mut(place).reservation;
+        reservation.since.get_or_insert_with(Instant::now);
+        reservation
+    }
+
+    /// Parks a command outside the mailbox, until `due_at` or its deadline at most.
+    pub(super) fn block(&mut self, envelope: Box<Envelope>, wait: Wait, due_at: Instant) {
+        let Some(mut envelope) = self.leave_mailbox(envelope) else { return };
+        // Only preparations that were outdated count. Otherwise a few locks would earn a command the right to hold its shard up.
+        envelope.yields = 0;
+        envelope.preparation = None;
+
+        let due_at = due_at.min(envelope.deadline);
+        self.waiters.park(envelope, wait, Some(due_at));
+    }
+}

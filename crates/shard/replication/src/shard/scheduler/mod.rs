@@ -1,0 +1,398 @@
+//! Decides which of a shard's commands is evaluated next, and keeps all that cannot run yet
+//! ([decision 86](../../../../../../docs/decisions/0086-one-scheduler-for-each-shard.md)).
+//!
+//! ```text
+//! mailbox ─► arrivals ─► next ─► evaluation ─► done or failed ─► finish
+//!                        ▲  │         │
+//!          oldest first  │  ▼         ▼ deferred
+//!                        waiters ◄── defer ─► a preparation, a task, the coordinator
+//! ```
+//!
+//! A command that never waits only passes through `arrivals`. Any other gets a [`Place`] among the `waiters`, and keeps it until it has its
+//! answer, however often it is evaluated and whatever it waits for.
+//!
+//! Invariants:
+//! - Waiters that may run are evaluated before new arrivals, the oldest first, for one time slice at a time.
+//! - A waiter reserves each lock that it has met, and no younger command takes a reserved lock. See `locking`.
+//! - The commands of a pipeline are done in the order of their arrival.
+//! - A user who has had a time slice goes behind all commands that have arrived by then.
+//! - A command that waits for a lock, a task or another shard takes no room in the mailbox.
+
+mod deferrals;
+mod events;
+mod local_locks;
+mod locking;
+#[cfg(test)]
+mod tests;
+mod time_slices;
+mod waiters;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_limiter::{Limiter, Tenant};
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, Reply, reply};
+use cirrus_proto::v1::CallStep;
+use cirrus_proto::{Failure, Reason};
+use futures::future::BoxFuture;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+pub(crate) use self::deferrals::{PreparationJob, RemoteView};
+pub(crate) use self::events::{Event, LockRequest, Place, Prepared};
+pub use self::local_locks::LocalLock;
+pub(crate) use self::local_locks::LocalLocks;
+pub(crate) use self::time_slices::TIME_SLICE;
+use self::time_slices::TimeSlices;
+use self::waiters::{Wait, Waiters};
+use crate::errors::not_leader;
+use crate::shard::mailbox::{Envelope, Mailbox, Message, mailbox_full};
+use crate::shard::transactions::{ContentionMeter, Handover};
+
+/// An entry of the first-in, first-out queue.
+enum Arrival {
+    Command(Box<Envelope>),
+    /// A waiter whose preparation has ended.
+    Prepared(Place),
+    /// A user who gets its next time slice.
+    NextSlice(Bytes),
+    /// The same for the waiters.
+    WaitersNextSlice,
+}
+
+/// The time slice that all waiters share. Without it, a release that wakes many users' commands would stop the shard for their sum.
+#[derive(PartialEq, Eq)]
+enum WaitersSlice {
+    Running { used: Duration },
+    Exhausted,
+    Queued,
+}
+
+impl WaitersSlice {
+    const FRESH: WaitersSlice = WaitersSlice::Running { used: Duration::ZERO };
+
+    fn is_running(&self) -> bool {
+        matches!(self, WaitersSlice::Running { .. })
+    }
+}
+
+/// The scheduler of one shard.
+pub(crate) struct Scheduler {
+    shard_id: u32,
+    arrivals: VecDeque<Arrival>,
+    waiters: Waiters,
+    /// Bounds the waiters that have left the mailbox.
+    blocked: Limiter,
+    local_locks: LocalLocks,
+    slices: TimeSlices,
+    waiters_slice: WaitersSlice,
+    /// The users with a command that is being prepared. Their other commands wait, since they would make its result outdated.
+    slow_users: BTreeMap<Bytes, Place>,
+    /// The preparations and tasks that the executor has not started yet.
+    preparations: VecDeque<PreparationJob>,
+    tasks: Vec<BoxFuture<'static, ()>>,
+    /// Number of running preparations, including those whose commands have been rejected.
+    preparing: usize,
+    mailbox: Mailbox,
+    handovers: mpsc::UnboundedSender<Handover>,
+    contention: Arc<ContentionMeter>,
+}
+
+impl Scheduler {
+    /// As many commands may wait for locks as the mailbox holds.
+    pub(crate) fn new(
+        shard_id: u32,
+        mailbox: &Mailbox,
+        handovers: mpsc::UnboundedSender<Handover>,
+        contention: Arc<ContentionMeter>,
+    ) -> Box<Self> {
+        Box::new(Scheduler {
+            shard_id,
+            arrivals: VecDeque::new(),
+            waiters: Waiters::default(),
+            blocked: Limiter::new("commands that wait for locks or other shards", mailbox.capacity()),
+            local_locks: LocalLocks::default(),
+            slices: TimeSlices::default(),
+            waiters_slice: WaitersSlice::FRESH,
+            slow_users: BTreeMap::new(),
+            preparations: VecDeque::new(),
+            tasks: Vec::new(),
+            preparing: 0,
+            mailbox: mailbox.clone(),
+            handovers,
+            contention,
+        })
+    }
+
+    pub(crate) fn push(&mut self, envelope: Box<Envelope>) {
+        self.arrivals.push_back(Arrival::Command(envelope));
+    }
+
+    pub(crate) fn handle(&mut self, event: Event) {
+        match event {
+            Event::Prepared(place, prepared) => self.end_preparation(place, prepared),
+            Event::TaskEnded(place, result) => self.end_task(place, result),
+            Event::Answered(place) => self.vacate(place),
+            Event::Unlocked(request) => {
+                self.local_locks.release(&request);
+                self.waiters.wake_all(|waiter| waiter.wait == Wait::LocalLock { holder: request.id });
+            }
+        }
+    }
+
+    /// Does what only had to wait for time. Call this once all messages in the mailbox have been handled.
+    pub(crate) fn advance(&mut self) {
+        self.waiters.wake_due();
+        while let Some(user) = self.slices.take_newly_exhausted() {
+            self.arrivals.push_back(Arrival::NextSlice(user));
+        }
+        if self.waiters_slice == WaitersSlice::Exhausted {
+            self.waiters_slice = WaitersSlice::Queued;
+            self.arrivals.push_back(Arrival::WaitersNextSlice);
+        }
+    }
+
+    /// Returns when [`Self::advance`] must be called again at the latest.
+    pub(crate) fn due_at(&self) -> Option<Instant> {
+        self.waiters.due_at()
+    }
+
+    /// Sets the shard's time, in Unix milliseconds, by which ages are measured.
+    pub(crate) fn set_clock(&mut self, now_ms: u64) {
+        self.waiters.now_ms = now_ms;
+    }
+
+    pub(crate) fn local_locks(&self) -> &LocalLocks {
+        &self.local_locks
+    }
+
+    /// Returns about how many commands [`Self::next`] may have. With 0, it has none.
+    pub(crate) fn runnable_count(&self) -> usize {
+        let woken = if self.waiters_slice.is_running() { self.waiters.woken_count() } else { 0 };
+        woken + self.arrivals.len()
+    }
+
+    /// Returns the commands that are likely to be next.
+    pub(crate) fn upcoming(&self) -> impl Iterator<Item = &Command> {
+        let arrived = self.arrivals.iter().filter_map(|arrival| match arrival {
+            Arrival::Command(envelope) => Some(&**envelope),
+            Arrival::Prepared(_) | Arrival::NextSlice(_) | Arrival::WaitersNextSlice => None,
+        });
+        self.waiters.woken().chain(arrived).map(|envelope| &*envelope.command)
+    }
+
+    /// Claims the next command that may run. Pass it to [`Self::complete`], [`Self::finish`], [`Self::fail`] or [`Self::defer`].
+    pub(crate) fn next(&mut self, now: Instant) -> Option<Box<Envelope>> {
+        loop {
+            let envelope = self.next_candidate()?;
+            if envelope.reply_to.is_closed() || envelope.deadline <= now {
+                let text = "the deadline passed while the request waited for the shard";
+                self.fail(envelope, Failure::new(Reason::DeadlineExceeded, text));
+                continue;
+            }
+            let Some(envelope) = self.check_order(envelope) else { continue };
+            let Some(envelope) = self.check_task(envelope) else { continue };
+            let Some(envelope) = self.check_locks(envelope) else { continue };
+
+            let is_claimed = envelope.ticket.claim();
+            if is_claimed {
+                return Some(envelope);
+            }
+            // The client has just given up, and has received an error.
+            self.finish(&envelope);
+        }
+    }
+
+    fn next_candidate(&mut self) -> Option<Box<Envelope>> {
+        loop {
+            if self.waiters_slice.is_running()
+                && let Some(envelope) = self.waiters.take_woken()
+            {
+                return Some(envelope);
+            }
+            match self.arrivals.pop_front()? {
+                // The coordinator has sent a run of a command that was handed over before this replica lost its leadership.
+                Arrival::Command(envelope) if envelope.place.is_some_and(|place| !self.waiters.contains(place)) => {
+                    envelope.answer(Err(not_leader(self.shard_id)));
+                }
+                Arrival::Command(envelope) => return Some(envelope),
+                Arrival::Prepared(place) => self.waiters.wake(place),
+                Arrival::WaitersNextSlice => self.waiters_slice = WaitersSlice::FRESH,
+                Arrival::NextSlice(user) => {
+                    self.slices.renew(&user);
+                    self.waiters.wake_user(&user);
+                }
+            }
+        }
+    }
+
+    /// Returns the command, unless it must stay behind another one of its pipeline or its user.
+    fn check_order(&mut self, mut envelope: Box<Envelope>) -> Option<Box<Envelope>> {
+        if envelope.place.is_none() && envelope.pipeline.is_some_and(|id| self.waiters.has_pipeline(id)) {
+            // Keeping its order is no reason to refuse a command. If there is no other room, it stays in the mailbox.
+            if let Ok(permit) = self.blocked.try_acquire(Self::tenant_of(&envelope)) {
+                let place = self.waiters.enlist(&mut envelope);
+                self.waiters.get_mut(place).permit = Some(permit);
+                envelope.permit = None;
+            }
+            self.waiters.park(envelope, Wait::Pipeline, None);
+            return None;
+        }
+        if self.slow_users.is_empty() && !self.slices.is_any_exhausted() {
+            return Some(envelope);
+        }
+
+        let user = envelope.user();
+        match self.slow_users.get(user).copied() {
+            Some(slow) if envelope.place == Some(slow) => self.resume_user(user),
+            None if !self.slices.is_exhausted(user) => {}
+            _ => {
+                self.waiters.park(envelope, Wait::User, None);
+                return None;
+            }
+        }
+        Some(envelope)
+    }
+
+    fn resume_user(&mut self, user: &[u8]) {
+        self.slow_users.remove(user);
+        self.waiters.wake_user(user);
+    }
+
+    /// Gives a command a place, and exchanges its room in the mailbox for room among the blocked commands. Answers it if there is none.
+    fn leave_mailbox(&mut self, mut envelope: Box<Envelope>) -> Option<Box<Envelope>> {
+        envelope.permit = None;
+        if envelope.place.is_some_and(|place| self.waiters.get(place).permit.is_some()) {
+            return Some(envelope);
+        }
+
+        let permit = if envelope.continues_sql_transaction() {
+            Ok(self.blocked.acquire_beyond_limit())
+        } else {
+            self.blocked.try_acquire(Self::tenant_of(&envelope))
+        };
+        match permit {
+            Ok(permit) => {
+                let place = self.waiters.enlist(&mut envelope);
+                self.waiters.get_mut(place).permit = Some(permit);
+                Some(envelope)
+            }
+            Err(refusal) => {
+                self.fail(envelope, mailbox_full(refusal, "wait for locks or for other shards"));
+                None
+            }
+        }
+    }
+
+    /// Returns whose share of the blocked commands a command takes.
+    fn tenant_of(envelope: &Envelope) -> Tenant {
+        let user = match &envelope.command.kind {
+            Some(Kind::Lock(lock)) => lock.users.first().map_or(&[][..], |user| user),
+            _ => envelope.user(),
+        };
+        match envelope.command.caller.as_ref().filter(|caller| !caller.is_anonymous()) {
+            Some(caller) => Tenant::of_caller_for_user(Some(caller), user),
+            None => Tenant::of_user(user),
+        }
+    }
+
+    /// Counts the time for which a command has occupied the executor towards its user's time slice.
+    #[inline]
+    pub(crate) fn charge(&mut self, envelope: &Envelope, took: Duration) {
+        if !TimeSlices::counts(took) {
+            return;
+        }
+        let user = envelope.user();
+        self.slices.charge(user, took);
+        if let WaitersSlice::Running { used } = &mut self.waiters_slice
+            && envelope.place.is_some()
+        {
+            *used += took;
+            if *used >= TIME_SLICE {
+                self.waiters_slice = WaitersSlice::Exhausted;
+            }
+        }
+
+        if self.slices.is_exhausted(user) || self.waiters_slice == WaitersSlice::Exhausted {
+            // The next slice is queued once the executor has read its mailbox.
+            self.mailbox.tell(Message::Due);
+        }
+    }
+
+    /// Does what follows from a command that is done.
+    #[inline]
+    pub(crate) fn complete(&mut self, envelope: &Envelope, reply: &mut Reply) {
+        if let Some(request) = &envelope.acquires {
+            self.local_locks.grant(request);
+        }
+        if let Some(Kind::Release(release)) = &envelope.command.kind {
+            self.waiters.release_user_locks(release.transaction_id);
+        }
+        if let Some(since) = envelope.place.and_then(|place| self.waiters.get(place).reservation.since) {
+            self.report_lock_wait(&envelope.command, since.elapsed(), reply);
+        }
+        self.finish(envelope);
+    }
+
+    fn report_lock_wait(&self, command: &Command, waited: Duration, reply: &mut Reply) {
+        metrics::histogram!("cirrus_lock_wait_seconds", "shard" => self.shard_id.to_string()).record(waited);
+
+        if let (Some(Kind::Call(request)), Some(reply::Kind::Call(response))) = (&command.kind, &mut reply.kind)
+            && (request.trace || request.dry_run)
+        {
+            let took_us = waited.as_micros() as u64;
+            for step in &mut response.steps {
+                step.at_us += took_us;
+            }
+            let text = format!("for another transaction's lock in shard {}", self.shard_id);
+            response.steps.insert(0, CallStep { operation: "wait".to_owned(), took_us, text, ..CallStep::default() });
+        }
+    }
+
+    /// Answers a command that has had no effect, without waiting for a commit.
+    pub(crate) fn fail(&mut self, envelope: Box<Envelope>, failure: Failure) {
+        self.finish(&envelope);
+        envelope.answer(Err(failure));
+    }
+
+    /// Notes that a command will not be evaluated again.
+    #[inline]
+    pub(crate) fn finish(&mut self, envelope: &Envelope) {
+        let Some(place) = envelope.place else { return };
+        if envelope.run.is_some() {
+            // The coordinator still has the client's command, and gives up the place when it answers.
+            self.waiters.cancel_reservation(place);
+            self.waiters.send_elsewhere(place);
+        } else {
+            self.vacate(place);
+        }
+    }
+
+    /// Removes a waiter that has its answer.
+    fn vacate(&mut self, place: Place) {
+        let Some(waiter) = self.waiters.remove(place) else { return };
+        if self.slow_users.get(&waiter.user) == Some(&place) {
+            self.resume_user(&waiter.user);
+        }
+    }
+
+    /// Fails all commands. Local locks stay with their holders.
+    pub(crate) fn reject_all(&mut self, failure: &Failure) {
+        for envelope in self.waiters.take_all() {
+            envelope.answer(Err(failure.clone()));
+        }
+        for arrival in self.arrivals.drain(..) {
+            if let Arrival::Command(envelope) = arrival {
+                envelope.answer(Err(failure.clone()));
+            }
+        }
+
+        self.slices = TimeSlices::default();
+        self.waiters_slice = WaitersSlice::FRESH;
+        self.slow_users.clear();
+        self.preparations.clear();
+    }
+}

@@ -1,0 +1,368 @@
+#![allow(clippy::unwrap_used)]
+
+use cirrus_kv::Transaction;
+use cirrus_kv::transactions::{Blocked, Footprint, Needs};
+use cirrus_proto::internal::v1::{Age, Lock, Release};
+use cirrus_proto::v1::PutRequest;
+use futures::FutureExt as _;
+use proptest::prelude::*;
+
+use super::waiters::GRACE_MIN;
+use super::*;
+use crate::shard::Submitted;
+use crate::shard::evaluator::{Deferral, Preparation, WaitLimit};
+use crate::shard::mailbox::{Inbox, PipelineId};
+
+const CAPACITY: usize = 256;
+const NOTHING: [&str; 0] = [];
+
+/// A scheduler whose executor is the test. Each command is a put: its key is its name, and each byte of its value a lock that it needs.
+struct Harness {
+    scheduler: Box<Scheduler>,
+    mailbox: Mailbox,
+    inbox: Inbox,
+    handovers: mpsc::UnboundedReceiver<Handover>,
+    clients: Vec<Submitted>,
+    began: Instant,
+}
+
+struct NoWork;
+
+impl Preparation for NoWork {
+    fn run(&mut self, _: &mut Transaction<'_>) {}
+    fn deliver(self: Box<Self>) {}
+}
+
+fn put(name: &str, locks: &str) -> Kind {
+    Kind::Put(PutRequest { key: name.to_owned().into(), value: locks.to_owned().into(), ..Default::default() })
+}
+
+impl Harness {
+    fn new() -> Self {
+        let (mailbox, inbox) = Mailbox::new(CAPACITY);
+        let (sender, handovers) = mpsc::unbounded_channel();
+        let scheduler = Scheduler::new(1, &mailbox, sender, Arc::new(ContentionMeter::new()));
+        Harness { scheduler, mailbox, inbox, handovers, clients: Vec::new(), began: Instant::now() }
+    }
+
+    fn submit(&mut self, kind: Kind, adjust: impl FnOnce(&mut Envelope)) {
+        let deadline = Instant::now() + Duration::from_secs(3600);
+        let (mut envelope, client) = Envelope::new(1, Arc::new(Command::own(kind)), deadline);
+        adjust(&mut envelope);
+        self.mailbox.submit(envelope).unwrap();
+        self.clients.push(client);
+    }
+
+    fn write(&mut self, name: &str, locks: &str) {
+        self.submit(put(name, locks), |_| {});
+    }
+
+    fn write_in(&mut self, pipeline: PipelineId, name: &str, locks: &str) {
+        self.submit(put(name, locks), |envelope| envelope.pipeline = Some(pipeline));
+    }
+
+    fn begin(&mut self, name: &str, key: &str) -> LocalLock {
+        let lock = LocalLock::request(key.to_owned().into(), &self.mailbox);
+        self.submit(put(name, ""), |envelope| envelope.acquires = Some(lock.request.clone()));
+        lock
+    }
+
+    fn next(&mut self) -> Option<Box<Envelope>> {
+        while let Some(message) = self.inbox.poll() {
+            match message {
+                Message::Command(envelope) => self.scheduler.push(envelope),
+                Message::Event(event) => self.scheduler.handle(*event),
+                _ => {}
+            }
+        }
+        self.scheduler.advance();
+        self.scheduler.set_clock(self.began.elapsed().as_millis() as u64);
+        self.scheduler.next(Instant::now())
+    }
+
+    fn defer_next(&mut self, deferral: Deferral) {
+        let envelope = self.next().unwrap();
+        self.scheduler.defer(envelope, deferral);
+    }
+
+    /// Evaluates all that may run, and returns the names of the commands that are done.
+    fn run(&mut self) -> Vec<String> {
+        let mut done = Vec::new();
+        while let Some(envelope) = self.next() {
+            match &envelope.command.kind {
+                Some(Kind::Put(put)) => {
+                    let held = put.value.chunks(1).find(|key| self.scheduler.local_locks().holder(key).is_some());
+                    if let Some(key) = held.map(Bytes::copy_from_slice) {
+                        self.scheduler.defer(envelope, Deferral::LocalLock { key, limit: WaitLimit::Deadline });
+                        continue;
+                    }
+                    done.push(put.key.escape_ascii().to_string());
+                }
+                Some(Kind::Lock(lock)) => done.push(format!("lock {}", lock.transaction_id)),
+                _ => {}
+            }
+            self.scheduler.complete(&envelope, &mut Reply::default());
+        }
+        done
+    }
+
+    fn last_client_has_conflict(&mut self) -> bool {
+        let answer = self.clients.last_mut().unwrap().reply.try_recv();
+        answer.is_ok_and(
+            |result| matches!(result.unwrap().reply.kind, Some(reply::Kind::Locked(locked)) if locked.conflicts),
+        )
+    }
+}
+
+fn lock_on_ada(transaction_id: u64) -> Lock {
+    let age = Some(Age { began_at_ms: transaction_id, tie_breaker: 1 });
+    Lock { transaction_id, age, users: vec!["ada".into()], may_wait: true, ..Lock::default() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_that_needs_two_locks_runs_before_later_transactions() {
+    let mut shard = Harness::new();
+    let first_on_a = shard.begin("A", "a");
+    let first_on_b = shard.begin("B", "b");
+    shard.write("both", "ab");
+    let _later = [shard.begin("C", "a"), shard.begin("D", "b")];
+    assert_eq!(shard.run(), ["A", "B"]);
+
+    drop(first_on_a);
+    assert_eq!(shard.run(), NOTHING);
+    drop(first_on_b);
+    assert_eq!(shard.run(), ["both", "C", "D"]);
+    assert!(shard.scheduler.waiters.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_behind_a_long_transaction_does_not_hold_up_its_other_locks() {
+    let mut shard = Harness::new();
+    let short = shard.begin("short", "a");
+    let long = shard.begin("long", "b");
+    shard.write("both", "ab");
+    let _next = shard.begin("next", "a");
+    assert_eq!(shard.run(), ["short", "long"]);
+    assert!(short.is_contended() && !long.is_contended());
+    drop(short);
+    assert_eq!(shard.run(), NOTHING);
+
+    tokio::time::advance(GRACE_MIN).await;
+    assert_eq!(shard.run(), ["next"]);
+    assert!(long.is_contended());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_holds_up_its_own_pipeline_and_no_other() {
+    let mut shard = Harness::new();
+    let pipeline = PipelineId::unique();
+    let lock = shard.begin("holder", "a");
+    shard.write_in(pipeline, "first", "a");
+    shard.write_in(pipeline, "second", "");
+    shard.write_in(PipelineId::unique(), "other", "");
+    assert_eq!(shard.run(), ["holder", "other"]);
+
+    shard.write_in(pipeline, "third", "");
+    drop(lock);
+    assert_eq!(shard.run(), ["first", "second", "third"]);
+    assert!(shard.scheduler.waiters.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiters_take_no_room_in_the_mailbox_and_leave_room_for_other_users_waiters() {
+    let mut shard = Harness::new();
+    let _ada = shard.begin("{ada}begin", "a");
+    let bob = shard.begin("{bob}begin", "b");
+    for _ in 0..CAPACITY {
+        shard.write("ada", "a");
+        shard.run();
+    }
+    assert_eq!(shard.mailbox.waiting(), 0);
+    assert_eq!(shard.clients.pop().unwrap().outcome().await.unwrap_err().reason, Reason::MailboxFull);
+
+    shard.write("bob", "b");
+    assert_eq!(shard.run(), NOTHING);
+    drop(bob);
+    assert_eq!(shard.run(), ["bob"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiters_sender_gives_back_its_permit() {
+    let mut shard = Harness::new();
+    let _lock = shard.begin("holder", "a");
+    shard.write("ada", "a");
+    let permit = Arc::new(());
+    let mut outcome = Box::pin(shard.clients.pop().unwrap().outcome_holding(permit.clone()));
+    assert!((&mut outcome).now_or_never().is_none());
+    assert_eq!(Arc::strong_count(&permit), 2);
+
+    shard.run();
+    assert!((&mut outcome).now_or_never().is_none());
+    assert_eq!(Arc::strong_count(&permit), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_that_is_dropped_before_its_turn_is_never_held() {
+    let mut shard = Harness::new();
+    drop(shard.begin("gone", "a"));
+    shard.write("ada", "a");
+    assert_eq!(shard.run(), ["gone", "ada"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn others_pass_a_slow_command_but_its_user_and_pipelines_keep_their_order() {
+    let mut shard = Harness::new();
+    let pipeline = PipelineId::unique();
+    shard.write("{ada}1", "");
+    for name in ["{bob}1", "{ada}2", "{eve}1"] {
+        shard.write_in(pipeline, name, "");
+    }
+    shard.write("{bob}2", "");
+    shard.defer_next(Deferral::Preparation(Box::new(NoWork)));
+    assert_eq!(shard.run(), ["{bob}1", "{bob}2"]);
+
+    let job = shard.scheduler.take_preparation().unwrap();
+    shard.scheduler.handle(Event::Prepared(job.place, Prepared::Done(job.preparation)));
+    assert_eq!(shard.run(), ["{ada}1", "{ada}2", "{eve}1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_its_time_slice_a_user_goes_last() {
+    let mut shard = Harness::new();
+    for name in ["{ada}1", "{ada}2", "{ada}3", "{bob}1"] {
+        shard.write(name, "");
+    }
+    for _ in 0..2 {
+        let envelope = shard.next().unwrap();
+        shard.scheduler.charge(&envelope, TIME_SLICE / 2);
+    }
+    assert_eq!(shard.run(), ["{bob}1", "{ada}3"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_keeps_younger_transactions_from_its_users() {
+    let mut shard = Harness::new();
+    tokio::time::advance(Duration::from_millis(5)).await;
+    shard.write("ada", "");
+    let blocked = Blocked { holders: [(1, Age::default())].into(), footprint: Footprint::of_key(b"ada") };
+    shard.defer_next(Deferral::UserLocks(blocked));
+
+    shard.submit(Kind::Lock(lock_on_ada(4)), |_| {});
+    shard.submit(Kind::Lock(lock_on_ada(6)), |_| {});
+    shard.submit(Kind::Lock(Lock { may_wait: false, ..lock_on_ada(7) }), |_| {});
+    assert_eq!(shard.run(), ["lock 4"]);
+    assert!(shard.last_client_has_conflict());
+
+    shard.submit(Kind::Release(Release { transaction_id: 1, ..Release::default() }), |_| {});
+    assert_eq!(shard.run(), ["ada", "lock 6"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transaction_that_holds_users_waits_for_a_local_lock_only_briefly() {
+    let mut shard = Harness::new();
+    let _lock = shard.begin("holder", "a");
+    shard.run();
+    shard.submit(Kind::Lock(Lock { may_wait: false, ..lock_on_ada(0) }), |_| {});
+    shard.defer_next(Deferral::LocalLock { key: "a".into(), limit: WaitLimit::Deadline });
+    assert!(!shard.last_client_has_conflict());
+
+    tokio::time::advance(GRACE_MIN).await;
+    assert_eq!(shard.run(), NOTHING);
+    assert!(shard.last_client_has_conflict());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_keeps_its_place_while_it_locks_other_shards() {
+    let mut shard = Harness::new();
+    let first = shard.begin("first", "a");
+    shard.write("call", "a");
+    let _second = shard.begin("second", "a");
+    shard.run();
+    drop(first);
+    shard.defer_next(Deferral::OtherShards { needs: Needs::default(), home_slot: 0 });
+    assert_eq!(shard.run(), NOTHING);
+
+    drop(shard.handovers.try_recv().unwrap());
+    assert_eq!(shard.run(), ["second"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transaction_that_holds_users_does_not_wait_for_one_that_has_long_been_open() {
+    let mut shard = Harness::new();
+    let _lock = shard.begin("holder", "a");
+    shard.run();
+    tokio::time::advance(Duration::from_secs(4)).await;
+
+    shard.submit(Kind::Lock(Lock { may_wait: false, ..lock_on_ada(0) }), |_| {});
+    shard.defer_next(Deferral::LocalLock { key: "a".into(), limit: WaitLimit::Deadline });
+    assert!(shard.last_client_has_conflict());
+}
+
+#[tokio::test(start_paused = true)]
+async fn arrivals_pass_many_woken_waiters_but_do_not_take_their_locks() {
+    let mut shard = Harness::new();
+    let lock = shard.begin("holder", "a");
+    shard.write("first", "a");
+    shard.write("second", "a");
+    shard.run();
+    tokio::time::advance(Duration::from_secs(4)).await;
+
+    drop(lock);
+    let _later = shard.begin("later", "a");
+    shard.write("bystander", "");
+    let first = shard.next().unwrap();
+    shard.scheduler.charge(&first, TIME_SLICE);
+    shard.scheduler.finish(&first);
+    assert_eq!(shard.run(), ["bystander", "second", "later"]);
+}
+
+/// Two clients that run transactions on one lock, back to back.
+struct BusyLock {
+    key: String,
+    holds: Duration,
+    queue: VecDeque<LocalLock>,
+    held_until: Option<Instant>,
+}
+
+/// Returns how long a command that needs all locks waits, if each is held for so many milliseconds at a time. `None`: beyond `bound`.
+async fn wait_among_transactions(holds_ms: &[u64], bound: Duration) -> Option<Duration> {
+    let mut shard = Harness::new();
+    let mut locks = Vec::new();
+    for (number, holds_ms) in holds_ms.iter().enumerate() {
+        let key = number.to_string();
+        let queue = [shard.begin(&key, &key), shard.begin(&key, &key)].into();
+        locks.push(BusyLock { key, holds: Duration::from_millis(*holds_ms), queue, held_until: None });
+    }
+    shard.write("all", &locks.iter().map(|lock| lock.key.as_str()).collect::<String>());
+
+    while shard.began.elapsed() < bound {
+        let done = shard.run();
+        if done.iter().any(|name| name == "all") {
+            return Some(shard.began.elapsed());
+        }
+        tokio::time::advance(Duration::from_millis(10)).await;
+
+        for lock in locks.iter_mut().filter(|lock| done.contains(&lock.key)) {
+            lock.held_until = Some(Instant::now() + lock.holds);
+        }
+        // Only one ends in each step, so the locks are never all free by chance.
+        let held = locks.iter_mut().filter(|lock| lock.held_until.is_some_and(|until| until <= Instant::now()));
+        if let Some(lock) = held.min_by_key(|lock| lock.held_until) {
+            lock.held_until = None;
+            lock.queue.pop_front();
+            lock.queue.push_back(shard.begin(&lock.key, &lock.key));
+        }
+    }
+    None
+}
+
+proptest! {
+    #[test]
+    fn no_waiter_is_overtaken_without_bound(holds_ms in prop::collection::vec(20..1500u64, 2..5)) {
+        let longest = Duration::from_millis(*holds_ms.iter().max().unwrap()).max(GRACE_MIN);
+        // Its grace period outlasts any transaction after four of them. Then it waits for one on each lock.
+        let bound = longest * (5 + holds_ms.len() as u32);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        prop_assert!(runtime.block_on(wait_among_transactions(&holds_ms, bound)).is_some());
+    }
+}

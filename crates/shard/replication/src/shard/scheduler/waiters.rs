@@ -1,0 +1,329 @@
+//! The one list of a shard's commands that wait, ordered by age.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_kv::transactions::Footprint;
+use cirrus_limiter::Permit;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::Age;
+use cirrus_proto::internal::v1::command::Kind;
+use tokio::time::Instant;
+
+use super::Place;
+use crate::shard::mailbox::{Envelope, PipelineId};
+use crate::shard::submitted::Ticket;
+
+/// The shortest grace period: longer than a commit, or an application's ordinary transaction.
+pub(super) const GRACE_MIN: Duration = Duration::from_millis(100);
+
+/// What a waiter waits for, or has last waited for.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// Only for the executor.
+    Executor,
+    /// The command before it in its pipeline.
+    Pipeline,
+    /// Its user's next time slice, or the end of its user's slow command.
+    User,
+    Preparation,
+    Task,
+    /// The releases of these transactions across shards.
+    UserLocks {
+        holders: BTreeSet<u64>,
+    },
+    LocalLock {
+        holder: u64,
+    },
+    /// An older waiter that has reserved a lock which this one would take.
+    Reservation,
+    /// The coordinator, or the task to which it was offloaded.
+    Elsewhere,
+}
+
+/// The locks that a waiter has met.
+#[derive(Default)]
+pub(super) struct Reservation {
+    pub(super) user_locks: Footprint,
+    pub(super) local_locks: BTreeSet<Bytes>,
+    /// When it met the first.
+    pub(super) since: Option<Instant>,
+    /// The younger waiters that wait for this reservation.
+    pub(super) followers: BTreeSet<Place>,
+}
+
+/// The task that a waiter has started.
+pub(super) enum TaskState {
+    Running,
+    Failed(Failure),
+}
+
+/// When a waiter gives up a wait for local locks before its deadline, and with which answer.
+pub(super) struct LockTimeout {
+    pub(super) at: Instant,
+    pub(super) failure: Failure,
+}
+
+pub(super) struct Waiter {
+    /// `None` while the command is being evaluated, or is [elsewhere](Wait::Elsewhere).
+    pub(super) envelope: Option<Box<Envelope>>,
+    pub(super) user: Bytes,
+    pub(super) wait: Wait,
+    /// The end of its grace period, during which it may keep others waiting although it cannot run itself.
+    pub(super) grace_until: Instant,
+    pub(super) reservation: Reservation,
+    pub(super) task: Option<TaskState>,
+    pub(super) lock_timeout: Option<LockTimeout>,
+    /// Its room among the blocked commands. Without this, its envelope still has room in the mailbox.
+    pub(super) permit: Option<Permit>,
+    /// The client's ticket. The runs of a transaction across shards have others.
+    ticket: Arc<Ticket>,
+    due_at: Option<Instant>,
+    pipeline: Option<PipelineId>,
+    /// The next waiter of its pipeline.
+    successor: Option<Place>,
+}
+
+impl Waiter {
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.envelope.as_ref().is_some_and(|envelope| envelope.reply_to.is_closed())
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Waiters {
+    all: BTreeMap<Place, Box<Waiter>>,
+    /// The waiters that may run. Each has its envelope.
+    woken: BTreeSet<Place>,
+    /// When waiters are woken, if nothing wakes them earlier.
+    due: BTreeSet<(Instant, Place)>,
+    /// The last waiter of each pipeline that has one.
+    pipeline_tails: BTreeMap<PipelineId, Place>,
+    last_serial: u64,
+    /// The shard's time, in Unix milliseconds.
+    pub(super) now_ms: u64,
+}
+
+impl Waiters {
+    /// Returns a command's place. Gives it one if it has none.
+    pub(super) fn enlist(&mut self, envelope: &mut Envelope) -> Place {
+        if let Some(place) = envelope.place {
+            return place;
+        }
+        self.last_serial += 1;
+        let age = match &envelope.command.kind {
+            Some(Kind::Lock(lock)) => lock.age.unwrap_or_default(),
+            // The upper half keeps the order within this shard, and the lower one tells apart the transactions of different shards.
+            _ => {
+                Age { began_at_ms: self.now_ms, tie_breaker: self.last_serial << 32 | u64::from(rand::random::<u32>()) }
+            }
+        };
+        let place = Place { serial: self.last_serial, ..Place::first_of(age) };
+        envelope.place = Some(place);
+
+        if let Some(pipeline) = envelope.pipeline {
+            let predecessor = self.pipeline_tails.insert(pipeline, place);
+            if let Some(predecessor) = predecessor {
+                self.get_mut(predecessor).successor = Some(place);
+            }
+        }
+        let waiter = Waiter {
+            envelope: None,
+            user: Bytes::copy_from_slice(envelope.user()),
+            wait: Wait::Executor,
+            grace_until: Instant::now(),
+            reservation: Reservation::default(),
+            task: None,
+            lock_timeout: None,
+            permit: None,
+            ticket: envelope.ticket.clone(),
+            due_at: None,
+            pipeline: envelope.pipeline,
+            successor: None,
+        };
+        self.all.insert(place, Box::new(waiter));
+        place
+    }
+
+    pub(super) fn contains(&self, place: Place) -> bool {
+        self.all.contains_key(&place)
+    }
+
+    pub(super) fn get(&self, place: Place) -> &Waiter {
+        self.all.get(&place).expect("a command keeps its place until it is finished")
+    }
+
+    pub(super) fn get_mut(&mut self, place: Place) -> &mut Waiter {
+        self.all.get_mut(&place).expect("a command keeps its place until it is finished")
+    }
+
+    pub(super) fn has_pipeline(&self, pipeline: PipelineId) -> bool {
+        self.pipeline_tails.contains_key(&pipeline)
+    }
+
+    /// Keeps a command until something wakes it, or until `due_at`.
+    pub(super) fn park(&mut self, mut envelope: Box<Envelope>, wait: Wait, due_at: Option<Instant>) {
+        let place = self.enlist(&mut envelope);
+        // Behind a local lock, the period counts from its grant. Behind the same transactions as before, it goes on.
+        let is_stuck = matches!(wait, Wait::UserLocks { .. }) && self.get(place).wait == wait;
+        if !is_stuck && !matches!(wait, Wait::LocalLock { .. }) {
+            self.begin_grace(place, Instant::now());
+        }
+        self.set_due(place, due_at);
+
+        let waiter = self.get_mut(place);
+        assert!(waiter.envelope.is_none(), "two commands have one place");
+        waiter.envelope = Some(envelope);
+        waiter.wait = wait;
+        if waiter.permit.is_some() {
+            waiter.ticket.mark_blocked();
+        }
+    }
+
+    /// Gives a waiter a grace period that counts from `start`, and is half as long as it had waited by then. So its grace periods grow
+    /// until they outlast the transactions that keep passing it, and one transaction that stays open earns it nothing.
+    pub(super) fn begin_grace(&mut self, place: Place, start: Instant) {
+        let age = Duration::from_millis(self.now_ms.saturating_sub(place.began_at_ms));
+        let age_at_start = age.saturating_sub(start.elapsed());
+        self.get_mut(place).grace_until = start + GRACE_MIN.max(age_at_start / 2);
+    }
+
+    /// Notes that a command has left the executor. If it stays away beyond its grace period, it counts as blocked.
+    pub(super) fn send_elsewhere(&mut self, place: Place) {
+        if self.get(place).wait != Wait::Elsewhere {
+            self.get_mut(place).wait = Wait::Elsewhere;
+            self.begin_grace(place, Instant::now());
+        }
+        self.set_due(place, Some(self.get(place).grace_until));
+
+        // Wait-die already gives a transaction across shards its turn at users' locks, so it only keeps its local locks reserved.
+        let local_locks = std::mem::take(&mut self.get_mut(place).reservation.local_locks);
+        self.cancel_reservation(place);
+        self.get_mut(place).reservation.local_locks = local_locks;
+    }
+
+    fn set_due(&mut self, place: Place, due_at: Option<Instant>) {
+        let earlier = std::mem::replace(&mut self.get_mut(place).due_at, due_at);
+        if let Some(earlier) = earlier {
+            self.due.remove(&(earlier, place));
+        }
+        if let Some(due_at) = due_at {
+            self.due.insert((due_at, place));
+        }
+    }
+
+    /// Returns the youngest waiter that is older than `age` and has such a reservation in force. Without an age, all waiters are older.
+    pub(super) fn find_reserver(&self, age: Option<Age>, conflicts: impl Fn(&Reservation) -> bool) -> Option<Place> {
+        let now = Instant::now();
+        let older = match age {
+            Some(age) => self.all.range(..Place::first_of(age)),
+            None => self.all.range(..),
+        };
+        let mut conflicting =
+            older.rev().filter(|(_, waiter)| conflicts(&waiter.reservation) && !waiter.is_abandoned());
+        let in_force = conflicting.find(|(place, waiter)| now < waiter.grace_until || self.woken.contains(place));
+        in_force.map(|(place, _)| *place)
+    }
+
+    pub(super) fn cancel_reservation(&mut self, place: Place) {
+        let reservation = std::mem::take(&mut self.get_mut(place).reservation);
+        for follower in reservation.followers {
+            if self.all.get(&follower).is_some_and(|waiter| waiter.wait == Wait::Reservation) {
+                self.wake(follower);
+            }
+        }
+    }
+
+    /// Lets a waiter run again. Does nothing if it has left.
+    pub(super) fn wake(&mut self, place: Place) {
+        if self.all.get(&place).is_some_and(|waiter| waiter.envelope.is_some()) {
+            self.set_due(place, None);
+            self.woken.insert(place);
+        }
+    }
+
+    pub(super) fn wake_all(&mut self, is_chosen: impl Fn(&Waiter) -> bool) {
+        let chosen = self.all.iter().filter(|(_, waiter)| is_chosen(waiter));
+        let places: Vec<Place> = chosen.map(|(place, _)| *place).collect();
+        for place in places {
+            self.wake(place);
+        }
+    }
+
+    pub(super) fn wake_user(&mut self, user: &[u8]) {
+        self.wake_all(|waiter| waiter.wait == Wait::User && waiter.user == user);
+    }
+
+    /// Wakes the waiters that wait for nobody once this transaction has released its locks.
+    pub(super) fn release_user_locks(&mut self, transaction_id: u64) {
+        for waiter in self.all.values_mut() {
+            if let Wait::UserLocks { holders } = &mut waiter.wait {
+                holders.remove(&transaction_id);
+            }
+        }
+        self.wake_all(|waiter| matches!(&waiter.wait, Wait::UserLocks { holders } if holders.is_empty()));
+    }
+
+    pub(super) fn due_at(&self) -> Option<Instant> {
+        self.due.first().map(|(due_at, _)| *due_at)
+    }
+
+    pub(super) fn wake_due(&mut self) {
+        while let Some(&(due_at, place)) = self.due.first()
+            && due_at <= Instant::now()
+        {
+            self.set_due(place, None);
+            match self.get(place) {
+                Waiter { wait: Wait::Elsewhere, ticket, .. } => ticket.mark_blocked(),
+                _ => self.wake(place),
+            }
+        }
+    }
+
+    pub(super) fn woken_count(&self) -> usize {
+        self.woken.len()
+    }
+
+    pub(super) fn woken(&self) -> impl Iterator<Item = &Envelope> {
+        self.woken.iter().filter_map(|place| self.get(*place).envelope.as_deref())
+    }
+
+    /// Takes the command of the oldest waiter that may run. The waiter keeps its place.
+    pub(super) fn take_woken(&mut self) -> Option<Box<Envelope>> {
+        let place = self.woken.pop_first()?;
+        Some(self.get_mut(place).envelope.take().expect("only a waiter that has its command is woken"))
+    }
+
+    /// Removes a waiter, and wakes those who have waited for it. Returns `None` if it has been rejected before.
+    pub(super) fn remove(&mut self, place: Place) -> Option<Box<Waiter>> {
+        if !self.contains(place) {
+            return None;
+        }
+        self.cancel_reservation(place);
+        self.set_due(place, None);
+        self.woken.remove(&place);
+
+        let waiter = self.all.remove(&place)?;
+        if let Some(successor) = waiter.successor {
+            self.wake(successor);
+        } else if let Some(pipeline) = waiter.pipeline {
+            self.pipeline_tails.remove(&pipeline);
+        }
+        Some(waiter)
+    }
+
+    /// Removes all waiters, and returns the commands of those that are here.
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = Box<Envelope>> + use<> {
+        self.woken.clear();
+        self.due.clear();
+        self.pipeline_tails.clear();
+        std::mem::take(&mut self.all).into_values().filter_map(|waiter| waiter.envelope)
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty() && self.woken.is_empty() && self.due.is_empty() && self.pipeline_tails.is_empty()
+    }
+}

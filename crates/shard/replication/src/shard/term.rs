@@ -1,0 +1,35 @@
+//! What an executor knows while its replica leads.
+
+use std::sync::Arc;
+
+use cirrus_kv::{Overlay, ShardHead};
+use cirrus_proto::cipher::{Cipher, Sealer};
+use cirrus_storage::ShardState;
+
+/// The executor's state for a term in which this replica leads.
+pub(crate) struct Leadership {
+    pub(crate) term: u64,
+    pub(crate) head: ShardHead,
+    /// The time in the last head that was stored, or that a proposal in flight will store.
+    pub(crate) stored_clock_ms: u64,
+    pub(crate) overlay: Overlay,
+    /// The sequence number of the last proposal that was passed to Raft.
+    pub(crate) sequence: u64,
+    /// Number of proposals in flight.
+    pub(crate) in_flight: usize,
+    /// The sequence number of the last proposal that splits the shard.
+    pub(crate) split_sequence: Option<u64>,
+    /// Whether a proposal has failed to take effect. If so, no command is evaluated until all other proposals in flight have ended.
+    pub(crate) broken: bool,
+    /// The key ring with which the effects in flight were sealed. The overlay has them unsealed, so it must be empty before another key
+    /// ring is used: otherwise a command could read an erased user's value there, and store it under the new key.
+    pub(crate) sealer: Option<Arc<dyn Sealer>>,
+}
+
+impl Leadership {
+    /// Whether the node has another key ring by now.
+    pub(crate) fn has_old_keys(&self, state: &ShardState) -> bool {
+        let address = |sealer: &Arc<dyn Sealer>| Arc::as_ptr(sealer).cast::<()>();
+        state.cipher().and_then(Cipher::sealer).as_ref().map(address) != self.sealer.as_ref().map(address)
+    }
+}

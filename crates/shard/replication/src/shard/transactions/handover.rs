@@ -1,0 +1,43 @@
+//! A command that needs other shards, on its way from the executor to the coordinator.
+
+use std::sync::Arc;
+
+use cirrus_kv::transactions::Needs;
+use cirrus_proto::internal::v1::{Age, Command};
+use tokio::time::Instant;
+
+use crate::shard::mailbox::{CommandResult, Envelope, PlaceGuard};
+
+/// A command whose first run has missed data of other shards. If this is dropped without an answer, the outcome is unknown to the client.
+pub struct Handover {
+    /// The command's home shard.
+    pub shard_id: u32,
+    /// The first of that shard's slots.
+    pub home_slot: u32,
+    /// What the run has missed.
+    pub needs: Needs,
+    pub(crate) envelope: Box<Envelope>,
+    pub(crate) guard: PlaceGuard,
+}
+
+impl Handover {
+    /// Returns the age by which the command waits, in all shards.
+    pub fn age(&self) -> Age {
+        self.guard.place.age()
+    }
+
+    /// Returns the command.
+    pub fn command(&self) -> &Arc<Command> {
+        &self.envelope.command
+    }
+
+    /// Returns the client's deadline.
+    pub fn deadline(&self) -> Instant {
+        self.envelope.deadline
+    }
+
+    /// Sends the client its answer.
+    pub fn answer(self, result: CommandResult) {
+        self.envelope.answer(result);
+    }
+}

@@ -1,0 +1,75 @@
+//! Reads a replica's locks outside its executor.
+
+use cirrus_kv::transactions::{Footprint, locks};
+use cirrus_kv::{ShardHead, View};
+use cirrus_platform::threads;
+use cirrus_proto::internal::v1::StoredLock;
+use cirrus_proto::{Failure, Reason};
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::{Contention, ContentionMeter};
+use crate::shard::Shard;
+use crate::state_view::{MemoryView, StateView};
+
+impl Shard {
+    /// Returns the applied locks that a read with this footprint must wait for; all locks without a footprint.
+    ///
+    /// # Errors
+    /// INTERNAL if the state is unreadable.
+    pub async fn locks(&self, footprint: Option<Footprint>) -> Result<Vec<StoredLock>, Failure> {
+        let read = move |view: &dyn View| {
+            let buckets = ShardHead::load(view)?.lock_buckets;
+            footprint
+                .as_ref()
+                .map_or_else(|| locks::all(view, buckets), |used| locks::against_read(view, buckets, used))
+        };
+        if let Ok(locks) = read(&MemoryView::new(&self.state)) {
+            return Ok(locks);
+        }
+        let state = self.state.clone();
+        threads::spawn_blocking(move || read(&StateView(&state))).await.map_err(Failure::internal)?
+    }
+
+    /// Whether the applied state may have locks.
+    #[inline]
+    pub fn may_have_locks(&self) -> bool {
+        self.head_in_memory().is_none_or(|head| head.lock_buckets != 0)
+    }
+
+    /// Waits until the locks that are now in a read's way are released. Their transactions may have been acknowledged already. Later locks
+    /// do not matter, since their transactions can be ordered after the read.
+    ///
+    /// # Errors
+    /// DEADLINE_EXCEEDED; NOT_LEADER or NO_LEADER if the replica stops.
+    pub fn await_unlocked(&self, footprint: Footprint, deadline: Instant) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            let mut next_index = self.applied_next();
+            let mut awaited = self.locks(Some(footprint.clone())).await?;
+            if !awaited.is_empty() {
+                footprint.users.iter().take(1).for_each(|user| self.contention.note_wait(user));
+            }
+            while !awaited.is_empty() {
+                if self.wait_applied(next_index, deadline).await.is_err() {
+                    let text = format!("the deadline passed while the read waited for a lock in shard {}", self.id);
+                    let late = Failure::new(Reason::DeadlineExceeded, text);
+                    return Err(if Instant::now() < deadline { self.elsewhere() } else { late });
+                }
+                next_index = self.applied_next();
+                let held = self.locks(Some(footprint.clone())).await?;
+                awaited.retain(|lock| held.iter().any(|other| other.token == lock.token));
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns how much the requests get in each other's way, while this replica leads.
+    pub fn contention(&self) -> Contention {
+        self.contention.get()
+    }
+
+    /// Returns what measures [`Shard::contention`].
+    pub fn contention_meter(&self) -> &ContentionMeter {
+        &self.contention
+    }
+}

@@ -1,0 +1,17 @@
+//! A shard's side of transactions across shards ([decision 73](../../../../../../docs/decisions/0073-transactions-across-shards.md)).
+//!
+//! ```text
+//!                       ┌─ met a lock ───────────► waits, until its Release
+//! evaluate ─► scheduler ┤
+//!    ▲                  └─ missed another shard ─► handover ─► the coordinator (cirrus-transactions)
+//!    └──────────────────────────── run ◄────────────────────────────┘
+//! ```
+
+mod contention;
+mod handover;
+mod locked;
+pub(crate) mod run;
+
+pub use self::contention::{Contention, ContentionMeter};
+pub use self::handover::Handover;
+pub use self::run::{OpenTransaction, RunOutcome};

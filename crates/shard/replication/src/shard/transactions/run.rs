@@ -1,0 +1,160 @@
+//! Runs a command again, with what its transaction has locked in other shards.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use cirrus_kv::transactions::{Needs, RemoteData, commits};
+use cirrus_kv::{MemoryView, ShardHead, Transaction};
+use cirrus_proto::cipher::Sealer;
+use cirrus_proto::internal::v1::{CommandRecord, Effect, StoredCommit};
+use cirrus_proto::limits::Limits;
+use cirrus_proto::{Failure, Reason};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::Handover;
+use crate::shard::Shard;
+use crate::shard::mailbox::{CommandResult, Envelope};
+
+/// The ids of the transactions that this replica coordinates, and that may still commit.
+#[derive(Clone, Default)]
+pub(crate) struct OpenIds(Arc<Mutex<BTreeSet<u64>>>);
+
+impl OpenIds {
+    pub(crate) fn contains(&self, transaction_id: u64) -> bool {
+        self.0.lock().contains(&transaction_id)
+    }
+}
+
+/// A transaction that may commit in one term of its home shard, until this is dropped. Its locks are not dropped in the meantime.
+pub struct OpenTransaction {
+    id: u64,
+    term: u64,
+    open: OpenIds,
+}
+
+impl Drop for OpenTransaction {
+    fn drop(&mut self) {
+        self.open.0.lock().remove(&self.id);
+    }
+}
+
+/// How a run has ended.
+#[derive(Debug)]
+pub enum RunOutcome {
+    /// The command has its answer. The commit record, if there is one, is only certain to be stored if the answer is no error.
+    Ended(Box<CommandResult>, Option<Box<StoredCommit>>),
+    /// The run was discarded, since it needs more.
+    Incomplete(Needs),
+    /// The run was discarded, and the transaction must release its locks and begin again.
+    Conflict,
+    /// The same, since the term has ended, or this node and another shard disagree on whether a user was erased. That may last a while.
+    Closed,
+}
+
+/// What the executor gets with the command, and what it tells the coordinator besides the reply.
+pub(crate) struct Run {
+    transaction_id: u64,
+    term: u64,
+    home_slot: u32,
+    pub(crate) remote: Arc<RemoteData>,
+    /// If it holds locks, it waits for others only until then.
+    pub(crate) parks_until: Option<Instant>,
+    discarded: Mutex<Option<RunOutcome>>,
+    commit: Mutex<Option<Box<StoredCommit>>>,
+}
+
+impl Run {
+    /// Tells the coordinator why the run has had no effect.
+    pub(crate) fn discard(&self, outcome: RunOutcome) {
+        *self.discarded.lock() = Some(outcome);
+    }
+
+    /// Whether the locks are certain to be held, and the values that were read under them are not those of an erased user.
+    pub(crate) fn may_commit(&self, open: &OpenIds, term: u64, sealer: Option<&dyn Sealer>) -> bool {
+        let generation =
+            |user| sealer.and_then(|sealer| sealer.generation_of(user)).map_or(0, |holder| holder.generation);
+        self.term == term
+            && open.contains(self.transaction_id)
+            && self.remote.users().all(|user| generation(&user.name) == user.generation)
+    }
+
+    /// Returns the effects that store the commit record, and adds the transaction to the command's record.
+    pub(crate) fn commit(&self, writes: Vec<Effect>, record: &mut CommandRecord, head: &mut ShardHead) -> Vec<Effect> {
+        record.transaction_id = self.transaction_id;
+        let commit = StoredCommit {
+            transaction_id: self.transaction_id,
+            home_slot: self.home_slot,
+            committed_at_ms: head.clock_ms,
+            receipts: self.remote.receipts().to_vec(),
+            writes,
+            origin: Some(record.clone()),
+        };
+        let nothing = MemoryView::new();
+        let mut transaction = Transaction::new(&nothing, *head, &Limits::DEFAULT);
+        commits::store(&commit, &mut transaction);
+        *self.commit.lock() = Some(Box::new(commit));
+        let effects;
+        (effects, *head) = transaction.finish();
+        effects
+    }
+}
+
+impl OpenTransaction {
+    /// Opens a transaction with a new id.
+    ///
+    /// # Errors
+    /// NOT_LEADER, NO_LEADER.
+    pub fn new(home: &Shard, id: u64) -> Result<OpenTransaction, Failure> {
+        let term = Some(home.leader.borrow()).filter(|view| view.is_here).map(|view| view.term);
+        let term = term.ok_or_else(|| home.elsewhere())?;
+        home.open.0.lock().insert(id);
+        Ok(OpenTransaction { id, term, open: home.open.clone() })
+    }
+
+    /// Returns its id.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Evaluates the command on the shard in which the transaction was opened. If the transaction holds locks, and the command meets a
+    /// younger one's, it waits until `parks_until` at most.
+    pub async fn run(
+        &self,
+        home: &Shard,
+        handover: &Handover,
+        remote: Arc<RemoteData>,
+        parks_until: Instant,
+    ) -> RunOutcome {
+        let client = &handover.envelope;
+        // From here on, a client that gives up cannot be told that nothing has happened.
+        if !client.ticket.claim() || client.reply_to.is_closed() {
+            let failure = Failure::new(Reason::DeadlineExceeded, "the client has given up");
+            return RunOutcome::Ended(Box::new(Err(failure)), None);
+        }
+        let run = Arc::new(Run {
+            transaction_id: self.id,
+            term: self.term,
+            home_slot: handover.home_slot,
+            parks_until: (!remote.receipts().is_empty()).then_some(parks_until),
+            remote,
+            discarded: Mutex::default(),
+            commit: Mutex::default(),
+        });
+        let (mut envelope, submitted) = Envelope::new(home.id, client.command.clone(), client.deadline);
+        envelope.run = Some(run.clone());
+        envelope.span = client.span.clone();
+        envelope.on_behalf_of = client.on_behalf_of.clone();
+        envelope.place = Some(handover.guard.place);
+        let result = match home.mailbox.submit_beyond_bound(envelope) {
+            Ok(()) => submitted.outcome().await,
+            Err(_) => Err(home.elsewhere()),
+        };
+        if let Some(discarded) = run.discarded.lock().take() {
+            client.ticket.unclaim();
+            return discarded;
+        }
+        let commit = run.commit.lock().take();
+        RunOutcome::Ended(Box::new(result), commit)
+    }
+}

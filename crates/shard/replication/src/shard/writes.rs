@@ -1,0 +1,141 @@
+//! The ways in which a command enters a shard.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_kv::sessions::{self, Admission};
+use cirrus_kv::{ShardHead, Space, Transaction, describe};
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, ForgetCommit, Release};
+use cirrus_proto::{Failure, Reason};
+use tokio::time::Instant;
+
+use super::mailbox::{CommandResult, Envelope, Executed, PipelineId};
+use super::scheduler::LocalLock;
+use super::{Shard, Submitted};
+
+/// How long clients should wait before they retry. This is long, since somebody has to free some disk space first.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// How a command that takes a lock has ended, unless it has failed.
+pub enum LockOutcome {
+    /// The command has taken effect, and all earlier writes are applied.
+    Granted(LocalLock, Box<Executed>),
+    /// Others have had the lock until the deadline.
+    Busy,
+}
+
+impl Shard {
+    /// Queues a command without waiting. The commands of one `pipeline` take effect in the order in which they were queued.
+    ///
+    /// # Errors
+    /// NOT_LEADER or NO_LEADER if this replica does not lead, MAILBOX_FULL if too many commands wait, DISK_FULL if there is no space for
+    /// more data.
+    pub fn submit(
+        &self,
+        command: impl Into<Arc<Command>>,
+        deadline: Instant,
+        pipeline: Option<PipelineId>,
+    ) -> Result<Submitted, Failure> {
+        let (mut envelope, submitted) = Envelope::new(self.id, command.into(), deadline);
+        envelope.pipeline = pipeline;
+        self.enqueue(envelope)?;
+        Ok(submitted)
+    }
+
+    /// Runs a command on this replica, which must lead, and waits until its effects are applied.
+    ///
+    /// # Errors
+    /// Those of [`Shard::submit`] and of the command; DEADLINE_EXCEEDED if it was never evaluated, OUTCOME_UNKNOWN if it may have been
+    /// committed.
+    pub async fn execute(&self, command: impl Into<Arc<Command>>, deadline: Instant) -> CommandResult {
+        self.execute_holding(command.into(), deadline, ()).await
+    }
+
+    /// Like [`Shard::execute`], with the same errors. Drops `permit` as soon as the command waits for a lock.
+    pub async fn execute_holding<P>(&self, command: Arc<Command>, deadline: Instant, permit: P) -> CommandResult {
+        let result = self.submit(command, deadline, None)?.outcome_holding(permit).await;
+        result.map_err(|failure| self.name_leader(failure))
+    }
+
+    /// Like [`Shard::execute`], with the same errors, for a command that does not name its user. It takes turns with that user's others.
+    pub async fn execute_on_behalf_of(&self, user: &[u8], command: Command, deadline: Instant) -> CommandResult {
+        let (mut envelope, submitted) = Envelope::new(self.id, Arc::new(command), deadline);
+        envelope.on_behalf_of = Some(Bytes::copy_from_slice(user));
+        self.enqueue(envelope)?;
+        submitted.outcome().await.map_err(|failure| self.name_leader(failure))
+    }
+
+    /// Like [`Shard::execute`], with the same errors. The command waits for its turn at the local lock with this key, and takes it.
+    pub async fn execute_locking(
+        &self,
+        command: Command,
+        key: Bytes,
+        deadline: Instant,
+    ) -> Result<LockOutcome, Failure> {
+        let lock = LocalLock::request(key, &self.mailbox);
+        let (mut envelope, submitted) = Envelope::new(self.id, Arc::new(command), deadline);
+        envelope.acquires = Some(lock.request.clone());
+        self.enqueue(envelope)?;
+
+        let ticket = submitted.ticket.clone();
+        match submitted.outcome().await {
+            Ok(executed) => Ok(LockOutcome::Granted(lock, Box::new(executed))),
+            Err(failure) if failure.reason == Reason::DeadlineExceeded && ticket.is_blocked() => Ok(LockOutcome::Busy),
+            Err(failure) => Err(self.name_leader(failure)),
+        }
+    }
+
+    /// The executor does not know who leads after it, so this adds that to its NOT_LEADER.
+    fn name_leader(&self, failure: Failure) -> Failure {
+        if failure.reason == Reason::NotLeader { self.elsewhere() } else { failure }
+    }
+
+    fn enqueue(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
+        if !self.leads() {
+            return Err(self.elsewhere());
+        }
+        self.check_space(&envelope.command)?;
+
+        let queued = match envelope.command.kind {
+            Some(Kind::Release(Release { clock_ms, .. }) | Kind::ForgetCommit(ForgetCommit { clock_ms, .. })) => {
+                // A batch has one time, so the clock must move before the command can become part of one.
+                self.clock.catch_up(clock_ms);
+                self.mailbox.submit_beyond_bound(envelope)
+            }
+            Some(Kind::Resolve(_)) => self.mailbox.submit_beyond_bound(envelope),
+            _ if envelope.continues_sql_transaction() => self.mailbox.submit_beyond_bound(envelope),
+            _ => self.mailbox.submit(envelope),
+        };
+        queued.map_err(|failure| match failure.reason {
+            Reason::ShuttingDown if self.lifecycle.will_be_back() => self.elsewhere(),
+            _ => failure,
+        })
+    }
+
+    /// Refuses a command with DISK_FULL if this leader or a majority of the voters has no space for the data.
+    fn check_space(&self, command: &Command) -> Result<(), Failure> {
+        let peers = self.links().peers();
+        let (space, own_id) = (peers.space(), peers.own().node_id);
+        if space.low_nodes(own_id).is_empty() || describe(command).properties().space == Space::NotNeeded {
+            return Ok(());
+        }
+        if !space.is_low() && !peers.is_majority_short_of_space(&self.report().voters) || self.has_reply(command) {
+            return Ok(());
+        }
+        let text = format!(
+            "the disks of the nodes with shard {} are nearly full; this attempt wrote nothing, and deletions are still possible",
+            self.id
+        );
+        Err(Failure::new(Reason::DiskFull, text).retry_after(RETRY_DELAY))
+    }
+
+    /// Whether the shard has already stored a reply to this request. If so, the client must get that reply again.
+    fn has_reply(&self, command: &Command) -> bool {
+        let view = self.view();
+        let Ok(head) = ShardHead::load(&view) else { return false };
+        let admitted = sessions::admit(&mut Transaction::new(&view, head, &self.limits.get()), command);
+        matches!(admitted, Ok(Admission::Repeat(_)))
+    }
+}

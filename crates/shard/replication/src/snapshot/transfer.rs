@@ -1,0 +1,342 @@
+//! Sends a snapshot from one node to another, file by file, in chunks with checksums. Each transfer uses a separate connection, so that it
+//! does not delay heartbeats.
+//!
+//! Blocking threads read, check, write and fsync the files; the runtime's threads only transport bytes. A transfer has no time limit as
+//! long as it makes progress.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use cirrus_platform::{Disk, DiskFile, Entry, Kind, OpenMode, threads};
+use cirrus_proto::internal::v1 as pb;
+use cirrus_proto::internal::v1::node_client::NodeClient;
+use cirrus_proto::internal::v1::snapshot_chunk::Part;
+use cirrus_proto::{CLUSTER_METADATA, RECEIVER_METADATA};
+use cirrus_storage::create_directory;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+
+use crate::health::disk_space::DiskSpace;
+use crate::node::Node;
+use crate::raft::convert::{
+    checked_log_id, log_id_to_pb, required_vote, stored_membership_from_pb, stored_membership_to_pb, vote_from_pb,
+    vote_to_pb,
+};
+use crate::raft::types::{LogId, SnapshotMeta, Vote};
+use crate::snapshot::budget::TransferBudget;
+use crate::snapshot::source::{SnapshotDirectory, fresh_path};
+use crate::transport::channel::channel;
+use crate::transport::link::Target;
+use crate::transport::links::Links;
+use crate::transport::wire::MESSAGE_BYTES_MAX;
+
+const CHUNK_BYTES: usize = 256 * 1024;
+/// Maximum number of chunks that wait for the connection.
+const CHUNKS_WAITING: usize = 8;
+/// Maximum time without progress. After that, the transfer is cancelled.
+const STANDSTILL_MAX: Duration = Duration::from_secs(30);
+/// Time limit for the receiver to check and install the snapshot.
+const INSTALL_MAX: Duration = Duration::from_secs(300);
+/// Call fsync after this many bytes, since a single large fsync at the end would delay the fsyncs of the log.
+const UNSYNCED_BYTES_MAX: u64 = 8 * 1024 * 1024;
+
+/// Sends a snapshot. Returns the receiver's vote once it has installed the snapshot.
+pub(crate) async fn send(
+    links: &Links,
+    node: &Node,
+    target: Target,
+    vote: Vote,
+    meta: SnapshotMeta,
+    last_split: Option<pb::LogId>,
+    files: SnapshotDirectory,
+) -> Result<Vote, String> {
+    let address = links.peers().addresses(node).swap_remove(0);
+    let channel = channel(&links.connector().to_node(node.node_id), &address).map_err(text)?;
+    let mut client = NodeClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let (sender, receiver) = mpsc::channel(CHUNKS_WAITING);
+    let mut request = tonic::Request::new(ReceiverStream::new(receiver));
+    let cluster_id = links.peers().greeting().cluster_id.parse().map_err(text)?;
+    request.metadata_mut().insert(CLUSTER_METADATA, cluster_id);
+    request.metadata_mut().insert(RECEIVER_METADATA, node.node_id.into());
+    let sent = Arc::new(AtomicU64::new(0));
+    let output = ChunkSender { sender, sent: sent.clone(), budget: links.budget().clone() };
+    let reading = async {
+        let result = read_all(target, vote, &meta, last_split, &files, output).await;
+        if let Err(problem) = &result {
+            // The receiver will refuse the transfer, since the end mark is missing.
+            tracing::warn!(shard = target.shard_id, problem, "could not read a snapshot");
+        }
+        result
+    };
+    let sending = async {
+        let (read, response) = tokio::join!(reading, client.install_snapshot(request));
+        let response = response.map_err(|status| status.message().to_owned())?;
+        read.map(|()| response)
+    };
+    let response = tokio::select! {
+        response = sending => response?,
+        problem = standstill(&sent) => return Err(problem),
+    };
+    let vote = response.into_inner().vote.ok_or("install response without a vote")?;
+    Ok(vote_from_pb(&vote))
+}
+
+/// A flag that is added to the number of sent parts once all parts have been sent.
+const ALL_SENT: u64 = 1 << 63;
+
+/// Returns when the transfer has made no progress for too long.
+async fn standstill(sent: &AtomicU64) -> String {
+    loop {
+        let before = sent.load(Ordering::Relaxed);
+        let bound = if before & ALL_SENT == 0 { STANDSTILL_MAX } else { INSTALL_MAX };
+        tokio::time::sleep(bound).await;
+        if sent.load(Ordering::Relaxed) == before {
+            return format!("the transfer stood still for {} s", bound.as_secs());
+        }
+    }
+}
+
+/// The reader's side of the channel to the connection.
+struct ChunkSender {
+    sender: mpsc::Sender<pb::SnapshotChunk>,
+    sent: Arc<AtomicU64>,
+    budget: Arc<TransferBudget>,
+}
+
+impl ChunkSender {
+    /// Sends a part. Waits if the receiver cannot keep up.
+    async fn emit(&self, part: Part) -> Result<(), String> {
+        let last = matches!(part, Part::End(_));
+        let chunk = pb::SnapshotChunk { part: Some(part) };
+        self.sender.send(chunk).await.map_err(|_| "the receiver stopped the transfer".to_owned())?;
+        self.sent.fetch_add(if last { ALL_SENT } else { 1 }, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+async fn read_all(
+    Target { shard_id, replica_id }: Target,
+    vote: Vote,
+    meta: &SnapshotMeta,
+    last_split: Option<pb::LogId>,
+    directory: &SnapshotDirectory,
+    output: ChunkSender,
+) -> Result<(), String> {
+    let listed = directory.clone();
+    let files = blocking(move || list_files(&listed)).await?;
+    let header = pb::SnapshotHeader {
+        shard_id,
+        replica_id,
+        vote: Some(vote_to_pb(&vote)),
+        meta: Some(pb::SnapshotMeta {
+            last_log_id: meta.last_log_id.as_ref().map(log_id_to_pb),
+            membership: Some(stored_membership_to_pb(&meta.last_membership)),
+            snapshot_id: String::new(),
+        }),
+        last_split,
+        total_bytes: files.iter().map(|(_, bytes)| bytes).sum(),
+    };
+    output.emit(Part::Header(header)).await?;
+    let file_count = files.len() as u32;
+    for (name, bytes) in files {
+        let path = directory.path().join(&name);
+        output.emit(Part::FileStart(pb::FileStart { name, bytes })).await?;
+        let crc32c = read_file(directory.disk().clone(), path, bytes, &output).await?;
+        output.emit(Part::FileEnd(pb::FileEnd { crc32c })).await?;
+    }
+    output.emit(Part::End(pb::SnapshotEnd { file_count })).await
+}
+
+/// Sends the contents of a file. Returns their checksum.
+async fn read_file(disk: Arc<dyn Disk>, path: PathBuf, bytes: u64, output: &ChunkSender) -> Result<u32, String> {
+    let file = blocking(move || disk.open(&path, OpenMode::Existing)).await?;
+    let (mut offset, mut whole) = (0, 0);
+    while offset < bytes {
+        let length = (bytes - offset).min(CHUNK_BYTES as u64) as usize;
+        let (file, from) = (file.clone(), offset);
+        let read = move || {
+            let mut buffer = BytesMut::zeroed(length);
+            file.read_exact_at(&mut buffer, from)?;
+            let crc32c = crc32c::crc32c(&buffer);
+            io::Result::Ok((buffer.freeze(), crc32c))
+        };
+        let (data, crc32c) = blocking(read).await?;
+        offset += length as u64;
+        whole = crc32c::crc32c_combine(whole, crc32c, length);
+        output.budget.spend(length).await;
+        metrics::counter!("cirrus_snapshot_sent_bytes_total").increment(length as u64);
+        output.emit(Part::FileChunk(pb::FileChunk { data, crc32c })).await?;
+    }
+    Ok(whole)
+}
+
+/// Returns the names and sizes of a directory's files.
+fn list_files(directory: &SnapshotDirectory) -> io::Result<Vec<(String, u64)>> {
+    let entries = directory.disk().list(directory.path())?;
+    let file = |entry: Entry| match entry.kind {
+        Kind::File(bytes) => Some((entry.name, bytes)),
+        _ => None,
+    };
+    Ok(entries.into_iter().filter_map(file).collect())
+}
+
+/// A snapshot that has been received completely and is durable on disk.
+pub(crate) struct Received {
+    pub(crate) target: Target,
+    pub(crate) vote: Vote,
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) last_split: Option<LogId>,
+    pub(crate) directory: SnapshotDirectory,
+}
+
+/// A replica that may receive a snapshot.
+pub(crate) struct Recipient {
+    /// The shard's folder for snapshots.
+    pub(crate) folder: PathBuf,
+    /// Size of the state that the snapshot replaces.
+    pub(crate) state_bytes: u64,
+}
+
+/// Receives a transfer, if the disk has room for it. `find` returns the replica that needs it, or the reason why there is none.
+pub(crate) async fn receive(
+    mut incoming: Streaming<pb::SnapshotChunk>,
+    disk: &Arc<dyn Disk>,
+    find: impl Fn(Target) -> Result<Recipient, String>,
+    space: &DiskSpace,
+) -> Result<Received, String> {
+    let Some(Part::Header(header)) = next_part(&mut incoming).await? else {
+        return Err("a snapshot must begin with its header".to_owned());
+    };
+    let vote = required_vote(&header.vote, "SnapshotHeader").map_err(text)?;
+    let meta = header.meta.ok_or("the snapshot's header lacks its meta")?;
+    let membership = meta.membership.map(stored_membership_from_pb).transpose().map_err(text)?.unwrap_or_default();
+    let last_log_id = checked_log_id(&meta.last_log_id, vote.leader_id().term, "SnapshotMeta").map_err(text)?;
+    let meta = SnapshotMeta { last_log_id, last_membership: membership };
+    let last_split = checked_log_id(&header.last_split, vote.leader_id().term, "SnapshotHeader").map_err(text)?;
+    let target = Target { shard_id: header.shard_id, replica_id: header.replica_id };
+    let Recipient { folder, state_bytes } = find(target)?;
+    let promised = space
+        .promise(header.total_bytes, state_bytes)
+        .ok_or_else(|| format!("the disk has no room for {} bytes", header.total_bytes))?;
+    let directory = SnapshotDirectory::new(disk.clone(), fresh_path(&folder, "received"));
+    let created = directory.clone();
+    blocking(move || create_directory(&**created.disk(), created.path()).map_err(io::Error::other)).await?;
+    let mut arriving = IncomingSnapshot { directory: directory.clone(), open: None, file_count: 0 };
+    loop {
+        let part = next_part(&mut incoming).await?.ok_or("the snapshot ended early")?;
+        if promised.is_lost() {
+            return Err("the disk is nearly full".to_owned());
+        }
+        if arriving.accept(part).await? {
+            return Ok(Received { target, vote, meta, last_split, directory });
+        }
+    }
+}
+
+async fn next_part(incoming: &mut Streaming<pb::SnapshotChunk>) -> Result<Option<Part>, String> {
+    let chunk = tokio::time::timeout(STANDSTILL_MAX, incoming.message())
+        .await
+        .map_err(|_| format!("the transfer stood still for {} s", STANDSTILL_MAX.as_secs()))?
+        .map_err(|status| status.message().to_owned())?;
+    Ok(chunk.and_then(|chunk| chunk.part))
+}
+
+/// A snapshot that is being written to disk.
+struct IncomingSnapshot {
+    directory: SnapshotDirectory,
+    open: Option<OpenFile>,
+    file_count: u32,
+}
+
+/// The file of a snapshot that is being received.
+struct OpenFile {
+    name: String,
+    file: Arc<dyn DiskFile>,
+    /// The announced size, in bytes.
+    bytes: u64,
+    written: u64,
+    synced: u64,
+    /// The checksum of everything written so far.
+    whole: u32,
+}
+
+impl IncomingSnapshot {
+    /// Writes the next part. Returns true after the last one, when all files are complete and durable.
+    async fn accept(&mut self, part: Part) -> Result<bool, String> {
+        match (part, self.open.take()) {
+            (Part::FileStart(start), None) => self.open = Some(self.create(start).await?),
+            (Part::FileChunk(chunk), Some(open)) => self.open = Some(open.write(chunk).await?),
+            (Part::FileEnd(end), Some(open)) => {
+                open.finish(end).await?;
+                self.file_count += 1;
+            }
+            (Part::End(end), None) if end.file_count == self.file_count => {
+                let directory = self.directory.clone();
+                blocking(move || directory.disk().sync_directory(directory.path())).await?;
+                return Ok(true);
+            }
+            (Part::End(end), None) => {
+                return Err(format!("the snapshot has {} files, {} arrived", end.file_count, self.file_count));
+            }
+            (_, Some(open)) => return Err(format!("{}: a part is out of order", open.name)),
+            (_, None) => return Err("a snapshot's part is out of order".to_owned()),
+        }
+        Ok(false)
+    }
+
+    async fn create(&self, pb::FileStart { name, bytes }: pb::FileStart) -> Result<OpenFile, String> {
+        if name.is_empty() || name.contains(['/', '\\', '\0']) || name == "." || name == ".." {
+            return Err(format!("a snapshot's file may not be named {name:?}"));
+        }
+        let (directory, path) = (self.directory.clone(), self.directory.path().join(&name));
+        let file = blocking(move || directory.disk().open(&path, OpenMode::New)).await?;
+        Ok(OpenFile { name, file, bytes, written: 0, synced: 0, whole: 0 })
+    }
+}
+
+impl OpenFile {
+    async fn write(mut self, chunk: pb::FileChunk) -> Result<OpenFile, String> {
+        let offset = self.written;
+        self.written += chunk.data.len() as u64;
+        if self.written > self.bytes {
+            return Err(format!("{}: more than the {} bytes announced", self.name, self.bytes));
+        }
+        let syncs = self.written - self.synced >= UNSYNCED_BYTES_MAX;
+        let file = self.file.clone();
+        let (length, expected) = (chunk.data.len(), chunk.crc32c);
+        let write = move || {
+            if crc32c::crc32c(&chunk.data) != expected {
+                return Err(io::Error::other(format!("a chunk's checksum is wrong at byte {offset}")));
+            }
+            file.write_all_at(&chunk.data, offset)?;
+            if syncs { file.sync_data() } else { Ok(()) }
+        };
+        blocking(write).await.map_err(|problem| format!("{}: {problem}", self.name))?;
+        self.whole = crc32c::crc32c_combine(self.whole, expected, length);
+        if syncs {
+            self.synced = self.written;
+        }
+        Ok(self)
+    }
+
+    async fn finish(self, end: pb::FileEnd) -> Result<(), String> {
+        if self.written != self.bytes || self.whole != end.crc32c {
+            return Err(format!("{}: {} of {} bytes, or a wrong checksum", self.name, self.written, self.bytes));
+        }
+        blocking(move || self.file.sync_all()).await
+    }
+}
+
+/// Runs a file operation on a thread for blocking work.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, String> {
+    threads::spawn_blocking(work).await.map_err(text)?.map_err(text)
+}
+
+fn text(error: impl std::fmt::Display) -> String {
+    error.to_string()
+}

@@ -1,0 +1,172 @@
+//! Gives the engine access to the shard's state. Sealed values are opened here, and those of erased users are missing.
+
+use std::cell::Cell;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cirrus_kv::{View, ViewError, Visit};
+use cirrus_proto::cipher::{Cipher, is_sealed, no_cipher};
+use cirrus_proto::internal::v1::Table;
+use cirrus_storage::{InMemory, PinnedState, ShardState, StateSnapshot, StorageError};
+
+/// The newest state. Each single read or scan is consistent, but successive ones may see different states. This makes no difference to the
+/// executor, whose overlay already contains the effects that are applied between two reads.
+pub struct StateView<'a>(pub &'a ShardState);
+
+fn view_error(error: StorageError) -> ViewError {
+    ViewError(error.to_string())
+}
+
+fn open(cipher: Option<&dyn Cipher>, table: Table, key: &[u8], sealed: &[u8]) -> Result<Option<Bytes>, ViewError> {
+    let opened = cipher.ok_or_else(no_cipher).and_then(|cipher| cipher.open(table, key, sealed));
+    opened.map_err(|failure| ViewError(failure.message))
+}
+
+fn opened(
+    cipher: Option<&dyn Cipher>,
+    table: Table,
+    key: &[u8],
+    stored: Option<Bytes>,
+) -> Result<Option<Bytes>, ViewError> {
+    match stored {
+        Some(sealed) if is_sealed(&sealed) => open(cipher, table, key, &sealed),
+        plain => Ok(plain),
+    }
+}
+
+/// Runs a scan, and passes its values on after opening them.
+fn scan_opened(
+    cipher: Option<&dyn Cipher>,
+    table: Table,
+    visit: Visit<'_>,
+    scan: impl FnOnce(Visit<'_>) -> Result<(), StorageError>,
+) -> Result<(), ViewError> {
+    let mut failed = None;
+    let scanned = scan(&mut |key, stored| match is_sealed(stored).then(|| open(cipher, table, key, stored)) {
+        None => visit(key, stored),
+        Some(Ok(plain)) => plain.map_or(ControlFlow::Continue(()), |plain| visit(key, &plain)),
+        Some(Err(error)) => {
+            failed = Some(error);
+            ControlFlow::Break(())
+        }
+    });
+    failed.map_or(scanned.map_err(view_error), Err)
+}
+
+impl View for StateView<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        opened(self.0.cipher(), table, key, self.0.get(table, key).map_err(view_error)?)
+    }
+
+    fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    ) -> Result<(), ViewError> {
+        scan_opened(self.0.cipher(), table, visit, |visit| self.0.scan(table, start, end, visit))
+    }
+
+    fn scan_with_erased(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
+        self.0.scan(table, start, end, visit).map_err(view_error)
+    }
+}
+
+/// The part of the newest state that is in memory. A disk that does not respond cannot delay its reads. If one of them would need the disk,
+/// it fails.
+pub struct MemoryView<'a> {
+    state: &'a ShardState,
+    needs_disk: Cell<bool>,
+}
+
+impl<'a> MemoryView<'a> {
+    /// Creates a view of the newest state.
+    pub fn new(state: &'a ShardState) -> Self {
+        MemoryView { state, needs_disk: Cell::new(false) }
+    }
+
+    /// Whether a read has failed because it would need the disk.
+    pub fn needs_disk(&self) -> bool {
+        self.needs_disk.get()
+    }
+
+    fn unknown<T>(&self) -> Result<T, ViewError> {
+        self.needs_disk.set(true);
+        Err(ViewError("not in memory".to_owned()))
+    }
+}
+
+impl View for MemoryView<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        match self.state.get_in_memory(table, key).map_err(view_error)? {
+            InMemory::Found(value) => opened(self.state.cipher(), table, key, value),
+            InMemory::Unknown => self.unknown(),
+        }
+    }
+
+    fn scan(
+        &self,
+        _: Table,
+        _: &[u8],
+        _: Option<&[u8]>,
+        _: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    ) -> Result<(), ViewError> {
+        self.unknown()
+    }
+}
+
+/// A consistent snapshot. All reads see the same state.
+pub struct SnapshotView<'a>(pub StateSnapshot<'a>, pub Option<&'a dyn Cipher>);
+
+impl View for SnapshotView<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        opened(self.1, table, key, self.0.get(table, key).map_err(view_error)?)
+    }
+
+    fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    ) -> Result<(), ViewError> {
+        scan_opened(self.1, table, visit, |visit| self.0.scan(table, start, end, visit))
+    }
+}
+
+self_cell::self_cell!(
+    struct SnapshotCell {
+        owner: (PinnedState, Arc<ShardState>),
+        #[covariant]
+        dependent: SnapshotView,
+    }
+);
+
+/// A [`SnapshotView`] that borrows nothing, and so can be kept between requests. It keeps the state's old values from being deleted.
+pub struct OwnedSnapshot(SnapshotCell);
+
+impl OwnedSnapshot {
+    /// Takes a snapshot of the newest state.
+    pub fn of(state: &Arc<ShardState>) -> Self {
+        let owner = (state.pin(), state.clone());
+        OwnedSnapshot(SnapshotCell::new(owner, |(pinned, state)| SnapshotView(pinned.snapshot(), state.cipher())))
+    }
+}
+
+impl View for OwnedSnapshot {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        self.0.borrow_dependent().get(table, key)
+    }
+
+    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+        self.0.borrow_dependent().scan(table, start, end, visit)
+    }
+}

@@ -1,0 +1,185 @@
+//! gRPC calls to known nodes. Each call names its receiver, and goes by way of a third node if the link to the receiver is broken.
+//!
+//! An address may lead to the wrong node for a while, for example because a name is stale. A connection that was opened then would stay
+//! wrong for good. So it is dropped as soon as its other end says that it is another node. Earlier versions do not say that. Therefore it
+//! is also replaced whenever the link to the node is opened again, which only succeeds once the address is right.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use cirrus_platform::Connector;
+use cirrus_proto::{
+    CLUSTER_METADATA, Failure, NODE_METADATA, PASS_TO_METADATA, RECEIVER_METADATA, Reason, was_never_sent,
+};
+use futures::future::BoxFuture;
+use http::{HeaderValue, Request, Response};
+use parking_lot::Mutex;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::transport::Channel;
+use tower_service::Service;
+
+use crate::health::contacts::Way;
+use crate::node::Node;
+use crate::transport::channel::{Windows, channel_with};
+use crate::transport::peers::Peers;
+
+/// The node for which a call is meant, and where it is expected.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Recipient {
+    /// The node's id.
+    pub node_id: u64,
+    /// Its gRPC address, in the form host:port.
+    pub address: Arc<str>,
+}
+
+impl Recipient {
+    /// Returns the leader that a NOT_LEADER names.
+    pub fn leader_in(failure: &Failure) -> Option<Recipient> {
+        let address = failure.metadata.get("leader").filter(|address| !address.is_empty())?;
+        Some(Recipient {
+            node_id: failure.metadata.get("leader_node_id")?.parse().ok()?,
+            address: address.as_str().into(),
+        })
+    }
+}
+
+impl From<&Node> for Recipient {
+    fn from(node: &Node) -> Recipient {
+        Recipient { node_id: node.node_id, address: node.address.as_str().into() }
+    }
+}
+
+impl std::fmt::Display for Recipient {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "node {} at {}", self.node_id, self.address)
+    }
+}
+
+/// One connection to each other node, opened when it is first needed. Clones share the connections.
+#[derive(Clone)]
+pub struct NodeChannels(Arc<Pool>);
+
+struct Pool {
+    peers: Arc<Peers>,
+    connector: Connector,
+    windows: Windows,
+    open: Mutex<BTreeMap<u64, Arc<Open>>>,
+}
+
+struct Open {
+    address: Arc<str>,
+    /// How often the link to the node had been opened when this connection was created.
+    link_openings: u64,
+    channel: Channel,
+}
+
+/// What gRPC clients use to call one node. A call that certainly did not arrive fails with NO_LEADER.
+#[derive(Clone)]
+pub struct NodeChannel {
+    pool: Arc<Pool>,
+    recipient: Recipient,
+    may_detour: bool,
+}
+
+impl NodeChannels {
+    pub(crate) fn new(peers: Arc<Peers>, connector: Connector, windows: Windows) -> NodeChannels {
+        NodeChannels(Arc::new(Pool { peers, connector, windows, open: Mutex::default() }))
+    }
+
+    /// Returns the channel to a node.
+    pub fn to(&self, recipient: &Recipient) -> NodeChannel {
+        NodeChannel { pool: self.0.clone(), recipient: recipient.clone(), may_detour: true }
+    }
+
+    /// Returns a channel that never goes by way of a third node, so that a call which is passed on cannot go round in circles.
+    ///
+    /// # Errors
+    /// NO_LEADER if the node is not known.
+    pub fn straight_to(&self, node_id: u64) -> Result<NodeChannel, Failure> {
+        Ok(NodeChannel { pool: self.0.clone(), recipient: self.0.recipient(node_id)?, may_detour: false })
+    }
+}
+
+fn unreached(node: impl std::fmt::Display, problem: &str) -> Failure {
+    Failure::new(Reason::NoLeader, format!("{node} is not reached: {problem}")).retry_after(Duration::from_millis(100))
+}
+
+impl Pool {
+    fn recipient(&self, node_id: u64) -> Result<Recipient, Failure> {
+        let node = self.peers.node(node_id).ok_or_else(|| unreached(format!("node {node_id}"), "it is not known"))?;
+        Ok(Recipient { node_id, address: self.peers.addresses(&node).swap_remove(0).into() })
+    }
+
+    fn connection(&self, to: &Recipient) -> Result<Arc<Open>, Failure> {
+        let link_openings = self.peers.contacts().openings(to.node_id);
+        let mut open = self.open.lock();
+        let is_current = |open: &&Arc<Open>| open.address == to.address && open.link_openings == link_openings;
+        if let Some(current) = open.get(&to.node_id).filter(is_current) {
+            return Ok(current.clone());
+        }
+        let channel = channel_with(&self.connector.to_node(to.node_id), &to.address, self.windows)
+            .map_err(|error| Failure::invalid_field("address", format!("{:?}: {error}", to.address)))?;
+        let new = Arc::new(Open { address: to.address.clone(), link_openings, channel });
+        open.retain(|node_id, _| !self.peers.is_removed(*node_id));
+        open.insert(to.node_id, new.clone());
+        Ok(new)
+    }
+}
+
+impl NodeChannel {
+    async fn send(self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
+        let NodeChannel { pool, recipient, may_detour } = self;
+        let headers = request.headers_mut();
+        headers.remove(PASS_TO_METADATA);
+        let next = match pool.peers.way_to(recipient.node_id) {
+            Way::Through(other_id) if may_detour => {
+                headers.insert(PASS_TO_METADATA, recipient.node_id.into());
+                pool.recipient(other_id)?
+            }
+            // The connection may still look open, but a write that vanishes in it has an unknown outcome.
+            Way::Blocked => return Err(unreached(&recipient, "it runs, but the link to it is broken").into()),
+            Way::Direct | Way::Through(_) | Way::Unknown => recipient,
+        };
+        headers.insert(RECEIVER_METADATA, next.node_id.into());
+        headers.insert(NODE_METADATA, pool.peers.own().node_id.into());
+        if let Some(cluster_id) = pool.peers.cluster_id() {
+            headers.insert(CLUSTER_METADATA, HeaderValue::from_str(cluster_id).map_err(Failure::internal)?);
+        }
+        let open = pool.connection(&next)?;
+        let mut channel = open.channel.clone();
+        let sending = async move {
+            std::future::poll_fn(|context| channel.poll_ready(context)).await?;
+            channel.call(request).await
+        };
+        let response = sending.await.map_err(|error| match Status::from_error(error.into()) {
+            status if was_never_sent(&status) => unreached(&next, status.message()).into(),
+            status => status,
+        })?;
+        let refusal = Status::from_header_map(response.headers()).and_then(|status| Failure::from_status(&status));
+        match refusal.filter(|failure| matches!(failure.reason, Reason::WrongNode | Reason::WrongCluster)) {
+            Some(failure) => {
+                pool.open.lock().retain(|_, other| !Arc::ptr_eq(other, &open));
+                Err(unreached(&next, &failure.message).into())
+            }
+            None => Ok(response),
+        }
+    }
+}
+
+impl Service<Request<Body>> for NodeChannel {
+    type Response = Response<Body>;
+    type Error = Status;
+    type Future = BoxFuture<'static, Result<Response<Body>, Status>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        // Which connection must be ready depends on the way, which each call chooses anew.
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        Box::pin(self.clone().send(request))
+    }
+}

@@ -1,0 +1,73 @@
+//! The file PEERS. It stores what other nodes have reported, so that these reports survive a restart of this node.
+//!
+//! The file may be outdated or missing. In that case, this node may fail to notice that another node was restarted on an older copy of its
+//! data.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use cirrus_platform::{Disk, OpenMode, threads};
+use cirrus_proto::internal::v1::PeerRecords;
+use cirrus_storage::{seal, unseal};
+
+use crate::transport::peers::Peers;
+
+const FILE_NAME: &str = "PEERS";
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// Stores on disk what this node knows about other nodes.
+pub(crate) struct PeerRecordsFile {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    stored: tokio::sync::Mutex<PeerRecords>,
+}
+
+impl PeerRecordsFile {
+    /// Opens the file, and reads the records that an earlier run of the node stored.
+    pub(crate) fn open(disk: Arc<dyn Disk>, data_dir: &Path) -> (Self, PeerRecords) {
+        let path = data_dir.join(FILE_NAME);
+        let stored = match disk.read(&path) {
+            Ok(bytes) => unseal(&bytes).map_err(|error| error.to_string()),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(PeerRecords::default()),
+            Err(error) => Err(error.to_string()),
+        };
+        let stored = stored.unwrap_or_else(|problem| {
+            let path = path.display();
+            tracing::warn!(%path, problem, "unreadable: other nodes on older copies of their data may not be noticed");
+            PeerRecords::default()
+        });
+        (PeerRecordsFile { disk, path, stored: tokio::sync::Mutex::new(stored.clone()) }, stored)
+    }
+
+    /// Stores the current records if they have changed.
+    pub(crate) async fn store(&self, peers: &Peers) {
+        let mut stored = self.stored.lock().await;
+        let records = peers.records();
+        if *stored == records {
+            return;
+        }
+        let (disk, path, bytes) = (self.disk.clone(), self.path.clone(), seal(&records));
+        let write = move || {
+            let new = path.with_extension("new");
+            let file = disk.open(&new, OpenMode::Empty)?;
+            file.write_all_at(&bytes, 0)?;
+            // The new name must not become durable before the contents. The name itself may be lost, since the old file is good enough.
+            file.sync_data()?;
+            disk.rename(&new, &path)
+        };
+        match threads::spawn_blocking(write).await.map_err(std::io::Error::other).flatten() {
+            Ok(()) => *stored = records,
+            Err(error) => tracing::warn!(%error, "what other nodes reported is not stored"),
+        }
+    }
+}
+
+/// Stores the current records every few seconds, until the node stops.
+pub(crate) async fn keep_peer_records(file: Weak<PeerRecordsFile>, peers: Arc<Peers>) {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let Some(file) = file.upgrade() else { return };
+        file.store(&peers).await;
+    }
+}

@@ -1,0 +1,311 @@
+//! A thread that prepares the next segment before the writer needs it, and recycles or removes freed ones.
+//!
+//! It works in steps, and each step is durable before the next one begins, so a power cut never leaves a gap between segments.
+
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::JoinHandle;
+
+use cirrus_platform::{Disk, DiskFile, Kind, threads};
+
+use super::segment::{SEGMENT, SPARE, create, list, open, path_of, remove, rename};
+use crate::StorageError;
+use crate::durable_files::sync_directory;
+
+/// Maximum number of freed segments that are kept for reuse under a new number.
+pub(super) const SPARES_MAX: usize = 2;
+
+type Prepared = Result<Arc<dyn DiskFile>, StorageError>;
+
+enum Request {
+    Prepare { number: u64 },
+    Retire { number: u64, file: Arc<dyn DiskFile> },
+}
+
+/// The writer's handle to the thread.
+pub(super) struct Preparer {
+    worker: Worker,
+    asked: bool,
+}
+
+enum Worker {
+    Thread {
+        requests: Option<Sender<Request>>,
+        prepared: Receiver<Prepared>,
+        thread: Option<JoinHandle<()>>,
+    },
+    /// In a simulation, which has no threads, the writer does this work itself.
+    Writer {
+        files: SpareFiles,
+        prepared: VecDeque<Prepared>,
+    },
+}
+
+impl Preparer {
+    pub(super) fn start(
+        disk: Arc<dyn Disk>,
+        directory: PathBuf,
+        segment_bytes: u64,
+        spares: VecDeque<u64>,
+    ) -> Result<Self, StorageError> {
+        let mut files = SpareFiles { disk, directory, segment_bytes, spares, retired: VecDeque::new() };
+        if threads::are_simulated() {
+            return Ok(Self { worker: Worker::Writer { files, prepared: VecDeque::new() }, asked: false });
+        }
+        let (requests, received) = channel();
+        let (reply, prepared) = channel();
+        // If sending fails, the log is being closed, and nobody is waiting for the answer.
+        let serve = move || files.serve_all(&received, |file| drop(reply.send(file)));
+        let thread = threads::spawn("cirrus-log-files", serve)
+            .map_err(|error| StorageError::Failed(format!("start the log's file thread: {error}")))?;
+        let worker = Worker::Thread { requests: Some(requests), prepared, thread: Some(thread) };
+        Ok(Self { worker, asked: false })
+    }
+
+    /// Requests the next segment, unless it has already been requested.
+    pub(super) fn prepare(&mut self, number: u64) {
+        if !std::mem::replace(&mut self.asked, true) {
+            self.send(Request::Prepare { number });
+        }
+    }
+
+    /// Returns the next segment. Waits if it is not ready yet.
+    pub(super) fn take(&mut self, number: u64) -> Prepared {
+        self.prepare(number);
+        // Try again if the segment could not be prepared earlier: the disk may have room by now.
+        self.receive().or_else(|error| {
+            tracing::warn!(%error, "the log's next segment is not ready; trying again");
+            self.prepare(number);
+            self.receive()
+        })
+    }
+
+    /// Passes on a segment that the log no longer needs, to be recycled or removed.
+    pub(super) fn retire(&mut self, number: u64, file: Arc<dyn DiskFile>) {
+        self.send(Request::Retire { number, file });
+    }
+
+    fn send(&mut self, request: Request) {
+        match &mut self.worker {
+            // If this fails, the thread has panicked, which the next `receive` reports.
+            Worker::Thread { requests, .. } => drop(requests.as_ref().map(|requests| requests.send(request))),
+            Worker::Writer { files, prepared } => {
+                prepared.extend(files.serve(request));
+                while files.put_away_oldest().is_continue() {}
+            }
+        }
+    }
+
+    fn receive(&mut self) -> Prepared {
+        self.asked = false;
+        let received = match &mut self.worker {
+            Worker::Thread { prepared, .. } => prepared.recv().ok(),
+            Worker::Writer { prepared, .. } => prepared.pop_front(),
+        };
+        received.unwrap_or_else(|| Err(StorageError::Failed("the log's file thread is gone".to_owned())))
+    }
+}
+
+impl Drop for Preparer {
+    fn drop(&mut self) {
+        let Worker::Thread { requests, thread, .. } = &mut self.worker else { return };
+        *requests = None;
+        if thread.take().is_some_and(|thread| thread.join().is_err()) {
+            tracing::error!("the log's file thread panicked");
+        }
+    }
+}
+
+/// The thread's data.
+struct SpareFiles {
+    disk: Arc<dyn Disk>,
+    directory: PathBuf,
+    segment_bytes: u64,
+    spares: VecDeque<u64>,
+    /// Freed segments that still have to be recycled or removed, oldest first.
+    retired: VecDeque<(u64, Arc<dyn DiskFile>)>,
+}
+
+impl SpareFiles {
+    /// Serves requests until the log is closed, and puts freed segments away in between.
+    ///
+    /// A purge frees many segments at once, and a file system that discards their blocks needs 10 ms or more to remove each. All shards'
+    /// writes may be waiting for the next segment meanwhile, so that request goes first.
+    fn serve_all(&mut self, requests: &Receiver<Request>, mut deliver: impl FnMut(Prepared)) {
+        while let Ok(request) = requests.recv() {
+            let mut next = Some(request);
+            loop {
+                if let Some(request) = next {
+                    self.serve(request).into_iter().for_each(&mut deliver);
+                } else if self.put_away_oldest().is_break() {
+                    break;
+                }
+                next = requests.try_recv().ok();
+            }
+        }
+    }
+
+    /// Returns the prepared segment if one was requested. A freed segment is only queued.
+    fn serve(&mut self, request: Request) -> Option<Prepared> {
+        match request {
+            Request::Prepare { number } => Some(self.prepare(number)),
+            Request::Retire { number, file } => {
+                self.retired.push_back((number, file));
+                None
+            }
+        }
+    }
+
+    fn prepare(&mut self, number: u64) -> Prepared {
+        if self.spares.is_empty() {
+            // Recycling a freed segment is much faster than filling a new file. If there is none, a new file does.
+            let _ = self.put_away_oldest();
+        }
+
+        let Some(spare) = self.spares.pop_front() else {
+            return create(&*self.disk, &self.directory, number, self.segment_bytes);
+        };
+        let path = path_of(&self.directory, number, SEGMENT);
+        rename(&*self.disk, &path_of(&self.directory, spare, SPARE), &path)?;
+        sync_directory(&*self.disk, &self.directory)?;
+        open(&*self.disk, &path)
+    }
+
+    /// Recycles or removes the oldest freed segment. Breaks if there is none, or after a failure. That only wastes disk space, so the thread
+    /// tries again after the next request.
+    fn put_away_oldest(&mut self) -> ControlFlow<()> {
+        let Some((number, file)) = self.retired.pop_front() else { return ControlFlow::Break(()) };
+        if let Err(error) = self.put_away(number, &file) {
+            tracing::warn!(%error, "a freed segment of the log stays for now");
+            self.retired.push_front((number, file));
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn put_away(&mut self, number: u64, file: &Arc<dyn DiskFile>) -> Result<(), StorageError> {
+        let path = path_of(&self.directory, number, SEGMENT);
+        let length = file.bytes().map_err(StorageError::file("read the size of", &path))?;
+        // Do not reuse a file while a reader uses it, since its contents must not change.
+        let unused = Arc::strong_count(file) == 1;
+        if unused && length == self.segment_bytes && self.spares.len() < SPARES_MAX {
+            rename(&*self.disk, &path, &path_of(&self.directory, number, SPARE))?;
+            self.spares.push_back(number);
+        } else {
+            remove(&*self.disk, &path)?;
+        }
+        sync_directory(&*self.disk, &self.directory)
+    }
+}
+
+/// Keeps the usable spare segments from an earlier run of the node, and removes all other spare segments.
+pub(super) fn keep_spares(
+    disk: &dyn Disk,
+    directory: &Path,
+    segment_bytes: u64,
+) -> Result<VecDeque<u64>, StorageError> {
+    let mut kept = VecDeque::new();
+    for number in list(disk, directory, SPARE)? {
+        let path = path_of(directory, number, SPARE);
+        let kind = disk.kind(&path).map_err(StorageError::file("read the size of", &path))?;
+        if kind == Kind::File(segment_bytes) && kept.len() < SPARES_MAX {
+            kept.push_back(number);
+        } else {
+            remove(disk, &path)?;
+        }
+    }
+    Ok(kept)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use cirrus_platform::SystemDisk;
+
+    use super::*;
+    use crate::log::segment::temporary_path;
+
+    const BYTES: u64 = 4096;
+
+    fn segment(directory: &Path, number: u64) -> Arc<dyn DiskFile> {
+        let file = create(&SystemDisk, directory, number, BYTES).unwrap();
+        file.write_all_at(b"what was there", 0).unwrap();
+        file
+    }
+
+    fn start(directory: &Path) -> Preparer {
+        Preparer::start(Arc::new(SystemDisk), directory.to_owned(), BYTES, VecDeque::new()).unwrap()
+    }
+
+    #[test]
+    fn a_file_that_a_reader_holds_is_not_used_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let held = segment(directory.path(), 1);
+        let mut preparer = start(directory.path());
+        preparer.retire(1, held.clone());
+        let next = preparer.take(2).unwrap();
+        next.write_all_at(b"something else", 0).unwrap();
+        let mut read = [0; 14];
+        held.read_exact_at(&mut read, 0).unwrap();
+        assert_eq!(&read, b"what was there");
+        assert!(!path_of(directory.path(), 1, SEGMENT).exists());
+    }
+
+    /// Serves a purge of segments 1 to 5 that is followed by a request for segment 6.
+    fn serve_purge(directory: &Path, deliver: impl FnMut(Prepared)) {
+        let (requests, received) = channel();
+        for number in 1..=5 {
+            requests.send(Request::Retire { number, file: segment(directory, number) }).unwrap();
+        }
+        requests.send(Request::Prepare { number: 6 }).unwrap();
+        drop(requests);
+
+        let mut files = SpareFiles {
+            disk: Arc::new(SystemDisk),
+            directory: directory.to_owned(),
+            segment_bytes: BYTES,
+            spares: VecDeque::new(),
+            retired: VecDeque::new(),
+        };
+        files.serve_all(&received, deliver);
+    }
+
+    #[test]
+    fn freed_files_are_used_again_and_few_are_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut read = [0; 14];
+        serve_purge(directory.path(), |next| next.unwrap().read_exact_at(&mut read, 0).unwrap());
+
+        assert_eq!(&read, b"what was there");
+        assert_eq!(list(&SystemDisk, directory.path(), SEGMENT).unwrap(), [6]);
+        assert_eq!(list(&SystemDisk, directory.path(), SPARE).unwrap(), [2, 3]);
+    }
+
+    #[test]
+    fn the_writer_does_not_wait_for_the_removal_of_freed_files() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut segments_at_delivery = Vec::new();
+        serve_purge(directory.path(), |_| segments_at_delivery = list(&SystemDisk, directory.path(), SEGMENT).unwrap());
+
+        assert_eq!(segments_at_delivery, [2, 3, 4, 5, 6]);
+    }
+
+    #[test]
+    fn what_failed_ahead_of_need_is_tried_again_when_it_is_needed() {
+        let directory = tempfile::tempdir().unwrap();
+        let obstacle = temporary_path(directory.path());
+        std::fs::create_dir(&obstacle).unwrap();
+        let mut preparer = start(directory.path());
+        preparer.prepare(1);
+        assert!(preparer.receive().is_err());
+        // This request fails as well, but its result stays unread until `take` reads it and tries again.
+        preparer.prepare(1);
+        assert!(preparer.take(1).is_err());
+        std::fs::remove_dir(&obstacle).unwrap();
+        assert_eq!(preparer.take(1).unwrap().bytes().unwrap(), BYTES);
+    }
+}

@@ -1,0 +1,183 @@
+//! Resources and settings that all RocksDB instances of a node share.
+
+use std::sync::Arc;
+
+use cirrus_platform::{Disk, SystemDisk};
+use cirrus_proto::cipher::Cipher;
+use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, Env, InfoLogger, LogLevel, Options, WriteBufferManager};
+
+use crate::StorageError;
+use crate::log::LogConfig;
+
+/// The sizes of a node's caches and buffers. Unless stated otherwise, these are totals for all shards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StorageConfig {
+    /// Size of the cache for blocks of table files, in bytes.
+    pub block_cache_bytes: usize,
+    /// Total size of the memtables of all RocksDB instances, in bytes. Above this size, an instance flushes early the next time it is
+    /// written to.
+    pub write_buffer_bytes: usize,
+    /// Size of the buffer for the latest changes to one shard's state, in bytes. A full buffer is written to RocksDB in the background.
+    pub state_buffer_bytes: usize,
+    /// Size of the memtable of one shard's state, in bytes. When it is full, the state flushes in the background.
+    pub state_memtable_bytes: usize,
+    /// Maximum write rate of all flushes and compactions together, in bytes per second. Flushes take precedence. The log's writes are not
+    /// limited.
+    pub background_bytes_per_second: u64,
+    /// Number of threads for flushes and compactions. All RocksDB instances in the process share them.
+    pub background_threads: u16,
+    /// Maximum number of table files that one shard's state keeps open.
+    pub state_open_files_max: u16,
+    /// Whether files that consist largely of deletions are compacted at once. This frees the leftovers of a split without new writes.
+    pub compacts_deletions: bool,
+    /// Free disk space below which the node stores no new data, in bytes. Flushes, compactions and the log need this reserve.
+    pub disk_reserve_bytes: u64,
+    /// The settings of the node's log.
+    pub log: LogConfig,
+}
+
+impl Default for StorageConfig {
+    fn default() -> Self {
+        Self {
+            block_cache_bytes: 256 << 20,
+            write_buffer_bytes: 256 << 20,
+            state_buffer_bytes: 2 << 20,
+            state_memtable_bytes: 16 << 20,
+            background_bytes_per_second: 256 << 20,
+            background_threads: 2,
+            state_open_files_max: 128,
+            compacts_deletions: true,
+            disk_reserve_bytes: 512 << 20,
+            log: LogConfig::default(),
+        }
+    }
+}
+
+/// The disk, block cache, limit on write buffers, rate limiter and thread pool that all states of a node share. A clone refers to the same
+/// resources.
+#[derive(Clone)]
+pub struct SharedResources {
+    config: StorageConfig,
+    disk: Arc<dyn Disk>,
+    /// `None` on a simulated disk, which RocksDB cannot use.
+    rocksdb: Option<RocksDbResources>,
+    pub(crate) cipher: Option<Arc<dyn Cipher>>,
+}
+
+/// The resources that all RocksDB instances share.
+#[derive(Clone)]
+pub(crate) struct RocksDbResources {
+    block_cache: Cache,
+    // Clones of these options share the rate limiter, the write-buffer manager, the environment and the logger.
+    options: Options,
+}
+
+impl SharedResources {
+    /// Creates the shared resources, without opening any files.
+    ///
+    /// # Errors
+    /// `Failed` if RocksDB has no environment on this platform.
+    pub fn new(config: StorageConfig) -> Result<Self, StorageError> {
+        Self::on(Arc::new(SystemDisk), config)
+    }
+
+    /// Like [`Self::new`], but for states on another disk than the system's.
+    ///
+    /// # Errors
+    /// Like [`Self::new`].
+    pub fn on(disk: Arc<dyn Disk>, config: StorageConfig) -> Result<Self, StorageError> {
+        crate::state::metric_descriptions::describe_metrics();
+        let rocksdb = if disk.is_simulated() { None } else { Some(RocksDbResources::new(&config)?) };
+        Ok(Self { config, disk, rocksdb, cipher: None })
+    }
+
+    /// Sets the cipher that readers need for the states' sealed values. Storage itself treats these like any other bytes.
+    #[must_use]
+    pub fn with_cipher(self, cipher: Option<Arc<dyn Cipher>>) -> Self {
+        Self { cipher, ..self }
+    }
+
+    /// Returns the configuration of these resources.
+    pub fn config(&self) -> &StorageConfig {
+        &self.config
+    }
+
+    /// Returns the total size of the table blocks that the cache holds for all instances.
+    pub fn block_cache_usage_bytes(&self) -> usize {
+        self.rocksdb.as_ref().map_or(0, |rocksdb| rocksdb.block_cache.get_usage())
+    }
+
+    pub(crate) fn disk(&self) -> &Arc<dyn Disk> {
+        &self.disk
+    }
+
+    pub(crate) fn rocksdb(&self) -> Option<&RocksDbResources> {
+        self.rocksdb.as_ref()
+    }
+}
+
+impl RocksDbResources {
+    fn new(config: &StorageConfig) -> Result<Self, StorageError> {
+        let threads = i32::from(config.background_threads.max(1));
+        let mut env = Env::new().map_err(StorageError::rocksdb("create the RocksDB environment"))?;
+        env.set_low_priority_background_threads(threads);
+        env.set_high_priority_background_threads(threads);
+
+        let mut options = Options::default();
+        options.set_env(&env);
+        options.set_max_background_jobs(threads);
+        // Do not stall writes when the write buffers reach their limit: one shard's writes would have to wait for another shard's flush.
+        // The limit only triggers flushes.
+        let write_buffers = WriteBufferManager::new_write_buffer_manager(config.write_buffer_bytes, false);
+        options.set_write_buffer_manager(&write_buffers);
+        let rate = i64::try_from(config.background_bytes_per_second.max(1 << 20)).unwrap_or(i64::MAX);
+        options.set_ratelimiter(rate, 100_000, 10);
+
+        options.create_if_missing(true);
+        options.create_missing_column_families(true);
+        options.set_paranoid_checks(true);
+        options.set_is_fd_close_on_exec(true);
+        // Every instance has only one writing thread, so concurrent inserts and spinning before a write would have no benefit.
+        options.set_allow_concurrent_memtable_write(false);
+        options.set_enable_write_thread_adaptive_yield(false);
+        // There are dozens of instances on one machine, so avoid statistics threads and log files, and keep manifests and table caches
+        // small.
+        options.set_stats_dump_period_sec(0);
+        options.set_stats_persist_period_sec(0);
+        options.set_skip_stats_update_on_db_open(true);
+        options.set_max_manifest_file_size(4 << 20);
+        options.set_manifest_preallocation_size(64 << 10);
+        options.set_max_file_opening_threads(1);
+        options.set_table_cache_num_shard_bits(2);
+        options.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Warn, |level, message| match level {
+            LogLevel::Error | LogLevel::Fatal => tracing::error!(target: "rocksdb", "{}", message.trim_end()),
+            LogLevel::Warn => tracing::warn!(target: "rocksdb", "{}", message.trim_end()),
+            _ => {}
+        }));
+        Ok(Self { block_cache: Cache::new_lru_cache(config.block_cache_bytes), options })
+    }
+
+    /// Returns the options that every instance and column family starts with.
+    pub(crate) fn options(&self) -> Options {
+        self.options.clone()
+    }
+
+    /// Sets the format of table files, including the shared block cache and fast compression. `filter` adds a Bloom filter, which speeds up
+    /// lookups of single keys.
+    pub(crate) fn set_table_format(&self, options: &mut Options, filter: bool) {
+        let mut table = BlockBasedOptions::default();
+        table.set_block_cache(&self.block_cache);
+        table.set_block_size(8 << 10);
+        table.set_format_version(5);
+        // Indexes and filters also count towards the limit of the cache.
+        table.set_cache_index_and_filter_blocks(true);
+        table.set_cache_index_and_filter_blocks_with_high_priority(true);
+        table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+        if filter {
+            table.set_bloom_filter(10.0, false);
+            table.set_optimize_filters_for_memory(true);
+        }
+        options.set_block_based_table_factory(&table);
+        options.set_compression_type(DBCompressionType::Lz4);
+    }
+}

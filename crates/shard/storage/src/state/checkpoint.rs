@@ -1,0 +1,66 @@
+//! Checkpoints: complete copies of a state that consist of hard links to its files.
+
+use std::path::{Path, PathBuf};
+
+use cirrus_platform::{Disk, Kind};
+
+use super::rocksdb_store::LOG;
+use super::{Applied, backend};
+use crate::{SharedResources, StorageError};
+
+/// A complete checkpoint on disk.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Checkpoint {
+    /// The checkpoint's directory.
+    pub directory: PathBuf,
+    /// The state's position in the log, as read from the checkpoint's tables.
+    pub applied: Applied,
+    /// All files of the checkpoint, sorted by name.
+    pub files: Vec<CheckpointFile>,
+}
+
+/// One file of a checkpoint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckpointFile {
+    /// The file's name, without a directory.
+    pub name: String,
+    /// The file's size, in bytes.
+    pub bytes: u64,
+}
+
+impl Checkpoint {
+    /// Checks a checkpoint, which may have come from another node, and reads its position in the log. Every table file that the
+    /// checkpoint's manifest lists must exist, with the right size and a readable index, and the checkpoint must contain an applied id. The
+    /// contents of blocks are only checked when they are read, so a transfer needs separate checksums.
+    ///
+    /// # Errors
+    /// `Refused`, with a description of the problem.
+    pub fn open(directory: &Path, resources: &SharedResources) -> Result<Self, StorageError> {
+        let refused = |what: String| StorageError::Refused(format!("checkpoint {}: {what}", directory.display()));
+        let files = list(&**resources.disk(), directory).map_err(&refused)?;
+        let applied =
+            backend::applied_of_checkpoint(directory, resources).map_err(|error| refused(error.to_string()))?;
+        if applied.log_id.is_none() {
+            return Err(refused("it has no applied id".to_owned()));
+        }
+        Ok(Self { directory: directory.to_owned(), applied, files })
+    }
+
+    /// Returns the total size of all files.
+    pub fn total_bytes(&self) -> u64 {
+        self.files.iter().map(|file| file.bytes).sum()
+    }
+}
+
+fn list(disk: &dyn Disk, directory: &Path) -> Result<Vec<CheckpointFile>, String> {
+    let mut files = Vec::new();
+    for entry in disk.list(directory).map_err(|error| error.to_string())? {
+        // A received checkpoint must not refer to files outside its directory.
+        let Kind::File(bytes) = entry.kind else { return Err(format!("{} is not a file", entry.name)) };
+        if Path::new(&entry.name).extension().is_some_and(|extension| extension == LOG) {
+            return Err(format!("{} is a write-ahead log, which a state does not have", entry.name));
+        }
+        files.push(CheckpointFile { name: entry.name, bytes });
+    }
+    Ok(files)
+}

@@ -1,0 +1,178 @@
+//! A state's tables in memory, for simulations. A flush writes all of them to one file, which replaces the previous one.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cirrus_platform::Disk;
+use cirrus_proto::internal::v1::{Effect, Proposal, effect};
+use parking_lot::RwLock;
+use prost::Message as _;
+
+use super::empty_ranges::bounds;
+use super::recent::Buffer;
+use super::store::{InMemory, Store, StoreScan, StoreSnapshot, applied};
+use super::tables::{APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, TABLES, table_name};
+use super::{Applied, StateStatistics, Visit};
+use crate::StorageError;
+use crate::durable_files::{create_directory, replace_file};
+
+const FILE_NAME: &str = "TABLES";
+
+/// The tables, in the order of [`NAMES`].
+type Tables = [BTreeMap<Bytes, Bytes>; NAMES.len()];
+
+pub(super) struct MemoryStore {
+    disk: Arc<dyn Disk>,
+    directory: PathBuf,
+    newest: RwLock<Arc<Tables>>,
+    flushed: RwLock<Arc<Tables>>,
+}
+
+struct Snapshot(Arc<Tables>);
+
+impl MemoryStore {
+    pub(super) fn open(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self, StorageError> {
+        create_directory(&*disk, directory)?;
+        let tables = match disk.exists(&directory.join(FILE_NAME)) {
+            true => Arc::new(read(&*disk, directory)?),
+            false => Arc::default(),
+        };
+        let (newest, flushed) = (RwLock::new(tables.clone()), RwLock::new(tables));
+        Ok(MemoryStore { disk, directory: directory.to_owned(), newest, flushed })
+    }
+
+    pub(super) fn applied_of_checkpoint(disk: &dyn Disk, directory: &Path) -> Result<Applied, StorageError> {
+        let tables = read(disk, directory)?;
+        applied(|table, key| get(&tables, table, key))
+    }
+}
+
+impl Store for MemoryStore {
+    fn get_in_memory(&self, table: &str, key: &[u8]) -> Result<InMemory, StorageError> {
+        // Some keys count as not cached, so that simulations also run the code that waits for the disk.
+        if crc32c::crc32c(key).is_multiple_of(8) {
+            return Ok(InMemory::Unknown);
+        }
+        self.get(table, key).map(InMemory::Found)
+    }
+
+    fn get(&self, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        get(&self.newest.read(), table, key)
+    }
+
+    fn flushed(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        get(&self.flushed.read(), APPLIED, key)
+    }
+
+    fn write(&self, buffer: &Buffer) -> Result<u64, StorageError> {
+        let mut newest = self.newest.write();
+        let tables = Arc::make_mut(&mut newest);
+        for table in TABLES {
+            let contents = &mut tables[place(table_name(table)?)?];
+            for (key, value) in buffer.sorted(table) {
+                match value {
+                    Some(value) => contents.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)),
+                    None => contents.remove(key),
+                };
+            }
+        }
+        let applied = &mut tables[place(APPLIED)?];
+        if let Some(log_id) = &buffer.applied {
+            applied.insert(Bytes::from_static(APPLIED_LOG_ID), log_id.encode_to_vec().into());
+        }
+        if let Some(membership) = &buffer.membership {
+            applied.insert(Bytes::from_static(APPLIED_MEMBERSHIP), membership.encode_to_vec().into());
+        }
+        Ok(buffer.bytes as u64)
+    }
+
+    fn flush(&self) -> Result<(), StorageError> {
+        let tables = self.newest.read().clone();
+        write(&*self.disk, &self.directory, &tables)?;
+        *self.flushed.write() = tables;
+        Ok(())
+    }
+
+    fn compact(&self, _: &str, _: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+        // A deleted value takes no space here.
+        Ok(None)
+    }
+
+    fn snapshot(&self) -> Box<dyn StoreSnapshot + '_> {
+        Box::new(Snapshot(self.newest.read().clone()))
+    }
+
+    fn checkpoint(&self, directory: &Path) -> Result<(), StorageError> {
+        self.flush()?;
+        create_directory(&*self.disk, directory)?;
+        write(&*self.disk, directory, &self.flushed.read())
+    }
+
+    fn statistics(&self) -> StateStatistics {
+        let tables = self.newest.read();
+        let bytes = tables.iter().flatten().map(|(key, value)| key.len() + value.len()).sum::<usize>() as u64;
+        let entries_estimate = tables.iter().map(BTreeMap::len).sum::<usize>() as u64;
+        StateStatistics {
+            disk_bytes: bytes,
+            memory_bytes: bytes,
+            keys_estimate: tables[0].len() as u64,
+            entries_estimate,
+        }
+    }
+}
+
+impl StoreSnapshot for Snapshot {
+    fn get(&self, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        get(&self.0, table, key)
+    }
+
+    fn scan(&self, scan: &StoreScan<'_>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
+        let mut pairs = self.0[place(scan.table)?].range::<[u8], _>(bounds(scan.start, scan.end));
+        let _ = pairs.try_for_each(|(key, value)| visit(key, value));
+        Ok(())
+    }
+}
+
+fn place(table: &str) -> Result<usize, StorageError> {
+    let found = NAMES.iter().position(|name| *name == table);
+    found.ok_or_else(|| StorageError::Damaged(format!("the state has no table {table}")))
+}
+
+fn get(tables: &Tables, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    Ok(tables[place(table)?].get(key).cloned())
+}
+
+/// Writes the tables as a list of effects. Each names its table by the place in [`NAMES`].
+fn write(disk: &dyn Disk, directory: &Path, tables: &Tables) -> Result<(), StorageError> {
+    let effects = tables.iter().zip(0..).flat_map(|(contents, table)| {
+        contents.iter().map(move |(key, value)| Effect {
+            table,
+            key: key.clone(),
+            change: Some(effect::Change::Put(value.clone())),
+        })
+    });
+    let list = Proposal { effects: effects.collect(), ..Proposal::default() };
+    let bytes = list.encode_to_vec();
+    let checked = [&crc32c::crc32c(&bytes).to_le_bytes(), &bytes[..]].concat();
+    replace_file(disk, &directory.join(FILE_NAME), &checked)
+}
+
+fn read(disk: &dyn Disk, directory: &Path) -> Result<Tables, StorageError> {
+    let path = directory.join(FILE_NAME);
+    let damaged = || StorageError::Damaged(format!("{} is damaged", path.display()));
+    let bytes = Bytes::from(disk.read(&path).map_err(StorageError::file("read", &path))?);
+    let crc = bytes.first_chunk::<4>().ok_or_else(damaged)?;
+    if crc32c::crc32c(&bytes[4..]) != u32::from_le_bytes(*crc) {
+        return Err(damaged());
+    }
+    let mut tables = Tables::default();
+    for effect in Proposal::decode(bytes.slice(4..)).map_err(|_| damaged())?.effects {
+        let contents = tables.get_mut(effect.table as usize).ok_or_else(damaged)?;
+        if let Some(effect::Change::Put(value)) = effect.change {
+            contents.insert(effect.key, value);
+        }
+    }
+    Ok(tables)
+}

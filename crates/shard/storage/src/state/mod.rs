@@ -1,0 +1,414 @@
+//! The state of a shard's replica: the effects of all log entries up to its applied id.
+//!
+//! A state is a RocksDB instance without a write-ahead log: one column family for each table, and one, `applied`, for the applied id and
+//! the membership. New effects first go into a buffer. A single write batch later moves them to RocksDB, which flushes all tables
+//! atomically, so the state on disk always corresponds to exactly one applied id: [`ShardState::flushed`]. The simulator keeps the tables
+//! in memory instead.
+//!
+//! ```text
+//!            flushed()                                  applied()
+//!   ─────────────┼──────────────┬───────────────────────────┼─────► log index
+//!    on disk     │ in memtables │ in the buffer             │ in the log only
+//!                │ lost by a crash, replayed from the log   │
+//! ```
+//!
+//! | file | holds |
+//! | --- | --- |
+//! | `recent` | the buffer with the latest effects |
+//! | `tables` | the names of the tables |
+//! | `store` | where the tables are: in RocksDB (`rocksdb_store`) or in memory (`memory_store`) |
+//! | `read` | lookups, scans and snapshots |
+//! | `garbage` | frees the space of large deleted values |
+//! | `scan` | merges the buffer with a table, and jumps over the `empty_ranges` that deletions have left |
+//! | `hash` | a hash of the whole state, for comparing replicas |
+//! | `checkpoint` | making, checking, listing and deleting checkpoints |
+//! | `replica` | to which replica the state belongs |
+//! | `generation` | which directory is the live one, and how it is replaced |
+
+mod backend;
+mod checkpoint;
+mod empty_ranges;
+mod garbage;
+mod generation;
+mod hash;
+mod memory_store;
+pub(crate) mod metric_descriptions;
+mod read;
+mod recent;
+mod replica;
+mod rocksdb_store;
+mod scan;
+mod store;
+mod tables;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use cirrus_platform::Disk;
+use cirrus_proto::internal::v1::{Effect, LogId, StoredMembership, Table, effect};
+use parking_lot::{Mutex, RwLock};
+use tokio::time::Instant;
+
+pub use checkpoint::{Checkpoint, CheckpointFile};
+pub use hash::StateHash;
+pub use read::{PinnedState, StateSnapshot, Visit};
+pub use store::InMemory;
+
+use crate::durable_files::{sync_files_in, sync_parent};
+use crate::{SharedResources, StorageError};
+use generation::{Directory, Generations};
+use recent::Recent;
+use store::Store;
+use tables::{APPLIED_LOG_ID, table_name};
+
+/// A state's position in the log.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Applied {
+    /// The last log entry whose effects the state contains; `None` if the state is new.
+    pub log_id: Option<LogId>,
+    /// The last membership of the shard's Raft group; the default value if there is none.
+    pub membership: StoredMembership,
+}
+
+/// Effects that are applied together.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ApplyBatch {
+    /// The effects, in order. If several change the same key, the last one counts.
+    pub effects: Vec<Effect>,
+    /// The last log entry whose effects are in this batch.
+    pub applied: LogId,
+    /// The membership, if one of the entries changed it.
+    pub membership: Option<StoredMembership>,
+}
+
+/// The approximate sizes of a state, for metrics and status.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StateStatistics {
+    /// Size of the live table files, in bytes.
+    pub disk_bytes: u64,
+    /// Size of the memtables and of the buffer with the latest effects, in bytes.
+    pub memory_bytes: u64,
+    /// Estimated number of keys in the data table. Keys that were overwritten or deleted may be counted more than once.
+    pub keys_estimate: u64,
+    /// The same for all tables, without the buffer.
+    pub entries_estimate: u64,
+}
+
+/// The state of a shard's replica.
+pub struct ShardState {
+    resources: SharedResources,
+    generations: Generations,
+    live: RwLock<Arc<Live>>,
+    /// Locked while writing to the live instance or replacing it, so that no effect is written to an instance that has been replaced.
+    writes: Mutex<()>,
+    applied_bytes: metrics::Counter,
+}
+
+/// The store that currently serves reads and writes.
+struct Live {
+    store: Box<dyn Store>,
+    applied: RwLock<Applied>,
+    recent: Recent,
+    /// Number of bytes applied. `flushed_bytes` counts those that a flush or a checkpoint has written to disk.
+    applied_bytes: AtomicU64,
+    flushed_bytes: AtomicU64,
+    /// Number of deletions since the last [`ShardState::flush`].
+    deletions: AtomicU64,
+    garbage: garbage::Garbage,
+    /// This must be declared after `store`, so that the directory of a replaced state is only removed after RocksDB has closed it.
+    directory: Directory,
+}
+
+impl Live {
+    fn open(directory: PathBuf, resources: &SharedResources) -> Result<Self, StorageError> {
+        let store = backend::open(&directory, resources)?;
+        let applied = store::applied(|table, key| store.get(table, key))?;
+        Ok(Self {
+            store,
+            applied: RwLock::new(applied),
+            recent: Recent::default(),
+            applied_bytes: AtomicU64::new(0),
+            flushed_bytes: AtomicU64::new(0),
+            deletions: AtomicU64::new(0),
+            garbage: Default::default(),
+            directory: Directory::new(resources.disk().clone(), directory),
+        })
+    }
+}
+
+impl Live {
+    fn write_back(&self) -> Result<(), StorageError> {
+        self.recent.write_back(|buffer| {
+            let started = Instant::now();
+            if let Err(error) = self.garbage.estimate(buffer, &*self.store) {
+                tracing::warn!(%error, "the size of deleted values is unknown");
+            }
+            let bytes = self.store.write(buffer)?;
+            metrics::histogram!("cirrus_state_write_back_seconds").record(started.elapsed());
+            metrics::counter!("cirrus_state_write_back_bytes_total").increment(bytes);
+            Ok(())
+        })
+    }
+}
+
+/// Writes the buffer to RocksDB before RocksDB closes. When it closes, RocksDB flushes its memtables, so closing a state normally loses
+/// nothing.
+impl Drop for Live {
+    fn drop(&mut self) {
+        if let Err(error) = self.write_back() {
+            tracing::warn!(%error, "a state was closed with effects that only the log has");
+        }
+    }
+}
+
+impl ShardState {
+    /// Opens or creates the state in `directory`. Finishes or undoes an install that a crash interrupted.
+    ///
+    /// # Errors
+    /// `Damaged`, `Failed`.
+    pub fn open(directory: &Path, resources: &SharedResources) -> Result<Self, StorageError> {
+        let (generations, live) = Generations::open(resources.disk().clone(), directory)?;
+        let live = Arc::new(Live::open(live, resources)?);
+        Ok(Self {
+            resources: resources.clone(),
+            generations,
+            live: RwLock::new(live),
+            writes: Mutex::default(),
+            applied_bytes: metrics::counter!("cirrus_state_apply_bytes_total"),
+        })
+    }
+
+    /// Returns the disk with the state.
+    pub fn disk(&self) -> &Arc<dyn Disk> {
+        self.resources.disk()
+    }
+
+    fn live(&self) -> Arc<Live> {
+        self.live.read().clone()
+    }
+
+    /// Returns the state's position in the log, including unflushed effects. It covers every effect that a reader may have seen.
+    pub fn applied(&self) -> Applied {
+        self.live().applied.read().clone()
+    }
+
+    /// Returns the log id of [`Self::applied`], without copying the membership.
+    pub fn applied_log_id(&self) -> Option<LogId> {
+        self.live.read().applied.read().log_id
+    }
+
+    /// Applies a batch atomically, together with its applied id and membership. Normally this only writes to memory. If the buffer has
+    /// reached twice its intended size, because nobody called [`Self::write_back`] in time, it is written back first.
+    ///
+    /// # Errors
+    /// `Refused` if an effect names no table or no change, or if `applied` does not increase; `Failed`.
+    pub fn apply(&self, batch: &ApplyBatch) -> Result<(), StorageError> {
+        let _ordered = self.writes.lock();
+        let live = self.live();
+        if let Some(applied) = live.applied.read().log_id.filter(|applied| applied.index >= batch.applied.index) {
+            return Err(StorageError::Refused(format!(
+                "apply up to index {}, but {} is applied already",
+                batch.applied.index, applied.index
+            )));
+        }
+        let changes = batch.effects.iter().map(change_of).collect::<Result<Vec<_>, _>>()?;
+        if self.is_write_back_overdue() {
+            metrics::counter!("cirrus_state_write_stalls_total").increment(1);
+            live.write_back()?;
+        }
+        let (mut bytes, mut deletions) = (0, 0);
+        // Hold this lock while the effects become readable, so that `applied` includes every effect that somebody has read.
+        let mut applied = live.applied.write();
+        live.recent.add(batch.applied, batch.membership.as_ref(), |buffer| {
+            for (table, key, value) in changes {
+                bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
+                deletions += u64::from(value.is_none());
+                buffer.set(table, key, value);
+            }
+        });
+        applied.log_id = Some(batch.applied);
+        if let Some(membership) = &batch.membership {
+            applied.membership = membership.clone();
+        }
+        drop(applied);
+        // Add one for the entry itself, since its applied id must be flushed even if it has no effects.
+        live.applied_bytes.fetch_add(bytes + 1, Ordering::Relaxed);
+        live.deletions.fetch_add(deletions, Ordering::Relaxed);
+        self.applied_bytes.increment(bytes);
+        Ok(())
+    }
+
+    fn buffer_bytes(&self) -> usize {
+        self.resources.config().state_buffer_bytes
+    }
+
+    /// Returns the memory used by the buffer with the latest effects, in bytes.
+    pub fn buffered_bytes(&self) -> u64 {
+        self.live().recent.bytes() as u64
+    }
+
+    /// Whether the buffer with the latest effects is full, and not being written back yet.
+    pub fn is_write_back_due(&self) -> bool {
+        let (bytes, nothing_leaves) = self.live().recent.filling();
+        nothing_leaves && bytes >= self.buffer_bytes()
+    }
+
+    /// Whether [`Self::apply`] would have to write back the buffer itself.
+    pub fn is_write_back_overdue(&self) -> bool {
+        self.live().recent.filling().0 >= self.buffer_bytes().saturating_mul(2)
+    }
+
+    /// Writes the buffer with the latest effects to RocksDB's memtables. This takes milliseconds, or longer if flushes cannot keep up.
+    /// Reads and [`Self::apply`] can continue while it runs.
+    ///
+    /// # Errors
+    /// `Failed`. Everything that could not be written stays in the buffer.
+    pub fn write_back(&self) -> Result<(), StorageError> {
+        self.live().write_back()
+    }
+
+    /// Writes everything that has been applied so far to disk, so that [`Self::flushed`] includes it.
+    ///
+    /// # Errors
+    /// `Failed`.
+    pub fn flush(&self) -> Result<(), StorageError> {
+        flush(&self.live())
+    }
+
+    /// Returns the applied id that survives a crash. It advances with [`Self::flush`], with a checkpoint, and whenever a memtable is full.
+    ///
+    /// # Errors
+    /// `Failed`, `Damaged`.
+    pub fn flushed(&self) -> Result<Option<LogId>, StorageError> {
+        store::decoded(APPLIED_LOG_ID, self.live().store.flushed(APPLIED_LOG_ID)?)
+    }
+
+    /// Returns the number of bytes applied since the last [`Self::flush`] or checkpoint.
+    pub fn unflushed_bytes(&self) -> u64 {
+        let live = self.live();
+        live.applied_bytes.load(Ordering::Relaxed).saturating_sub(live.flushed_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Returns the number of deletions since the last [`Self::flush`]. A deletion frees its space only after a flush and a compaction.
+    pub fn unflushed_deletions(&self) -> u64 {
+        self.live().deletions.load(Ordering::Relaxed)
+    }
+
+    /// If a tenth of the state's space belongs to deleted values, frees a part of it, which takes about a second. Returns whether this
+    /// should be called again.
+    ///
+    /// # Errors
+    /// `Failed`.
+    pub fn reclaim_space(&self) -> Result<bool, StorageError> {
+        let live = self.live();
+        live.write_back()?;
+        live.garbage.collect(&*live.store)
+    }
+
+    /// Creates a checkpoint in `directory`, which must not exist yet. It contains at least everything that has been applied so far.
+    /// [`Self::apply`] can continue while the checkpoint is being created. Table files are hard links, so `directory` must be on the
+    /// state's file system.
+    ///
+    /// # Errors
+    /// `Refused` if `directory` exists; `Failed`.
+    pub fn checkpoint(&self, directory: &Path) -> Result<Checkpoint, StorageError> {
+        let started = Instant::now();
+        let live = self.live();
+        let applied_bytes = live.applied_bytes.load(Ordering::Relaxed);
+        if self.disk().exists(directory) {
+            return Err(StorageError::Refused(format!("checkpoint {} exists", directory.display())));
+        }
+        live.write_back()?;
+        live.store.checkpoint(directory)?;
+        live.flushed_bytes.fetch_max(applied_bytes, Ordering::Relaxed);
+        let checkpoint = Checkpoint::open(directory, &self.resources)?;
+        metrics::histogram!("cirrus_state_checkpoint_seconds").record(started.elapsed());
+        Ok(checkpoint)
+    }
+
+    /// Replaces the whole state with a checkpoint, whose directory is moved into the state's directory. Readers see either the old state or
+    /// the new one, even after a crash at any point.
+    ///
+    /// # Errors
+    /// `Refused` if the checkpoint is incomplete, in which case nothing has changed; `Failed`.
+    pub fn install(&self, checkpoint_directory: &Path) -> Result<(), StorageError> {
+        self.install_observed(checkpoint_directory, &mut |_| {})
+    }
+
+    /// Like [`Self::install`], but calls `observe` between the steps, so that a test can simulate a crash there.
+    fn install_observed(&self, checkpoint_directory: &Path, observe: &mut dyn FnMut(&str)) -> Result<(), StorageError> {
+        Checkpoint::open(checkpoint_directory, &self.resources)?;
+        sync_files_in(&**self.disk(), checkpoint_directory)?;
+        observe("verified");
+
+        let _ordered = self.writes.lock();
+        let generation = self.generations.next()?;
+        self.disk()
+            .rename(checkpoint_directory, generation.path())
+            .map_err(StorageError::file("move into the state", checkpoint_directory))?;
+        sync_parent(&**self.disk(), generation.path())?;
+        sync_parent(&**self.disk(), checkpoint_directory)?;
+        observe("moved");
+
+        let installed = match Live::open(generation.path().to_owned(), &self.resources) {
+            Ok(installed) => Arc::new(installed),
+            Err(error) => {
+                self.generations.discard(&generation);
+                return Err(error);
+            }
+        };
+        observe("opened");
+        self.generations.publish(&generation)?;
+        observe("published");
+
+        let replaced = std::mem::replace(&mut *self.live.write(), installed);
+        replaced.directory.remove_on_close();
+        // This closes the old state, unless a reader still uses it.
+        drop(replaced);
+        observe("removed");
+        metrics::counter!("cirrus_state_installs_total").increment(1);
+        Ok(())
+    }
+
+    /// Returns the sizes of the state.
+    pub fn statistics(&self) -> StateStatistics {
+        let live = self.live();
+        let stored = live.store.statistics();
+        StateStatistics {
+            memory_bytes: stored.memory_bytes + self.buffered_bytes(),
+            keys_estimate: stored.keys_estimate + live.recent.keys(Table::Data) as u64,
+            ..stored
+        }
+    }
+}
+
+fn flush(live: &Live) -> Result<(), StorageError> {
+    let started = Instant::now();
+    let applied_bytes = live.applied_bytes.load(Ordering::Relaxed);
+    live.deletions.store(0, Ordering::Relaxed);
+    live.write_back()?;
+    live.store.flush()?;
+    live.flushed_bytes.fetch_max(applied_bytes, Ordering::Relaxed);
+    metrics::histogram!("cirrus_state_flush_seconds").record(started.elapsed());
+    Ok(())
+}
+
+/// A table, a key in it, and the key's new value; `None` if the key is deleted.
+type Change<'effect> = (Table, &'effect [u8], Option<&'effect [u8]>);
+
+fn change_of(effect: &Effect) -> Result<Change<'_>, StorageError> {
+    let table = Table::try_from(effect.table)
+        .map_err(|_| StorageError::Refused(format!("table {} is unknown", effect.table)))?;
+    table_name(table)?;
+    match &effect.change {
+        Some(effect::Change::Put(value)) => Ok((table, &effect.key, Some(value))),
+        Some(effect::Change::Delete(true)) => Ok((table, &effect.key, None)),
+        Some(effect::Change::Delete(false)) | None => {
+            Err(StorageError::Refused("an effect without a change".to_owned()))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

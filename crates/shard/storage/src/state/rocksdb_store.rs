@@ -1,0 +1,319 @@
+//! A state's tables in RocksDB: one column family for each table, without a write-ahead log.
+// RocksDB creates and opens its files itself, so they are on a real disk. Simulations use another store.
+#![allow(clippy::disallowed_methods)]
+
+use std::fs;
+use std::path::Path;
+
+use bytes::Bytes;
+use prost::Message as _;
+use rocksdb::{
+    ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator, ErrorKind, FlushOptions, Options,
+    ReadOptions, ReadTier, WriteBatch, WriteOptions,
+};
+
+use super::empty_ranges::{TOMBSTONES_MAX, set_to_successor, successor};
+use super::recent::Buffer;
+use super::store::{InMemory, Store, StoreScan, StoreSnapshot, applied};
+use super::tables::{APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, NEWER, TABLES, table_name};
+use super::{Applied, StateStatistics, Visit};
+use crate::durable_files::{create_directory, sync_directory, sync_parent};
+use crate::resources::RocksDbResources;
+use crate::{StorageConfig, StorageError};
+use cirrus_platform::SystemDisk;
+
+/// The extension of RocksDB's write-ahead log files.
+pub(super) const LOG: &str = "log";
+
+/// After giving up among tombstones, a scan steps over this many times as many.
+const TOMBSTONES_STEP: usize = 16;
+
+pub(super) struct RocksDbStore(DB);
+
+struct Snapshot<'store> {
+    db: &'store DB,
+    snapshot: rocksdb::Snapshot<'store>,
+}
+
+impl RocksDbStore {
+    pub(super) fn open(
+        directory: &Path,
+        config: &StorageConfig,
+        resources: &RocksDbResources,
+    ) -> Result<Self, StorageError> {
+        DB::open_cf_descriptors(&options(config, resources), directory, column_families(config, resources))
+            .map(RocksDbStore)
+            .map_err(StorageError::rocksdb(format_args!("open the state in {}", directory.display())))
+    }
+
+    /// Opens all files of a checkpoint, which checks them, and returns the checkpoint's position in the log.
+    pub(super) fn applied_of_checkpoint(
+        directory: &Path,
+        config: &StorageConfig,
+        resources: &RocksDbResources,
+    ) -> Result<Applied, StorageError> {
+        let db = Self::open_to_read(directory, config, resources)?;
+        applied(|table, key| get(&db, table, key, &ReadOptions::default()))
+    }
+
+    /// Reads all blocks of a state, which checks them. Returns the state's position in the log, and its number of keys.
+    pub(super) fn inspect(
+        directory: &Path,
+        config: &StorageConfig,
+        resources: &RocksDbResources,
+    ) -> Result<(Applied, u64), StorageError> {
+        let (db, mut keys) = (Self::open_to_read(directory, config, resources)?, 0);
+        for table in NAMES.into_iter().filter(|table| *table != APPLIED && db.cf_handle(table).is_some()) {
+            let mut count = |_: &[u8], _: &[u8]| {
+                keys += 1;
+                std::ops::ControlFlow::Continue(())
+            };
+            let mut iterator = db.raw_iterator_cf(column_family(&db, table)?);
+            iterator.seek_to_first();
+            visit_all(iterator, &mut count).map_err(StorageError::rocksdb("scan the state"))?;
+        }
+        Ok((applied(|table, key| get(&db, table, key, &ReadOptions::default()))?, keys))
+    }
+
+    fn open_to_read(
+        directory: &Path,
+        config: &StorageConfig,
+        resources: &RocksDbResources,
+    ) -> Result<DB, StorageError> {
+        let mut options = options(config, resources);
+        options.create_if_missing(false);
+        options.create_missing_column_families(false);
+        options.set_max_open_files(-1);
+        let present = DB::list_cf(&options, directory).map_err(StorageError::rocksdb("list its tables"))?;
+        let families = column_families(config, resources)
+            .into_iter()
+            // A checkpoint from an older version does not have the newer tables. They are created when the state is opened.
+            .filter(|family| !NEWER.contains(&family.name()) || present.iter().any(|name| name == family.name()));
+        DB::open_cf_descriptors_read_only(&options, directory, families, false)
+            .map_err(StorageError::rocksdb("open it"))
+    }
+}
+
+impl Store for RocksDbStore {
+    fn get(&self, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        get(&self.0, table, key, &ReadOptions::default())
+    }
+
+    fn get_in_memory(&self, table: &str, key: &[u8]) -> Result<InMemory, StorageError> {
+        let mut options = ReadOptions::default();
+        options.set_read_tier(ReadTier::BlockCache);
+        match self.0.get_pinned_cf_opt(column_family(&self.0, table)?, key, &options) {
+            Ok(value) => Ok(InMemory::Found(value.map(|value| Bytes::copy_from_slice(&value)))),
+            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(InMemory::Unknown),
+            Err(error) => Err(StorageError::rocksdb("read the state")(error)),
+        }
+    }
+
+    fn flushed(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        // This reads only table files. The result is exact even if RocksDB has flushed by itself, since it uses a table file only once the
+        // file is durable.
+        let mut options = ReadOptions::default();
+        options.set_read_tier(ReadTier::Persisted);
+        get(&self.0, APPLIED, key, &options)
+    }
+
+    fn write(&self, buffer: &Buffer) -> Result<u64, StorageError> {
+        let writes = write_batch(&self.0, buffer)?;
+        let bytes = writes.size_in_bytes() as u64;
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        self.0.write_opt(writes, &options).map_err(StorageError::rocksdb("write the state back"))?;
+        Ok(bytes)
+    }
+
+    fn flush(&self) -> Result<(), StorageError> {
+        let column_families = NAMES.iter().map(|name| column_family(&self.0, name)).collect::<Result<Vec<_>, _>>()?;
+        let references: Vec<_> = column_families.iter().collect();
+        self.0.flush_cfs_opt(&references, &FlushOptions::default()).map_err(StorageError::rocksdb("flush the state"))
+    }
+
+    fn compact(&self, table: &str, start: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+        let mut files = self.0.live_files().map_err(StorageError::rocksdb("list the state's files"))?;
+        files.retain(|file| file.column_family_name == table);
+        let deepest = files.iter().map(|file| file.level).max();
+        let ends = files.into_iter().filter(|file| Some(file.level) == deepest).filter_map(|file| file.end_key);
+        let end = ends.filter(|end| &end[..] >= start).min();
+        // This reports no errors. After one, RocksDB logs it and refuses the next write.
+        self.0.compact_range_cf(column_family(&self.0, table)?, Some(start), end.as_ref());
+        Ok(end.map(|end| successor(&end)))
+    }
+
+    fn snapshot(&self) -> Box<dyn StoreSnapshot + '_> {
+        Box::new(Snapshot { db: &self.0, snapshot: self.0.snapshot() })
+    }
+
+    /// Flushes the state, and then links or copies its files. The flush is necessary, since the state has no write-ahead log.
+    fn checkpoint(&self, directory: &Path) -> Result<(), StorageError> {
+        if let Some(parent) = directory.parent() {
+            create_directory(&SystemDisk, parent)?;
+        }
+        rocksdb::checkpoint::Checkpoint::new(&self.0)
+            .and_then(|checkpoint| checkpoint.create_checkpoint(directory))
+            .map_err(StorageError::rocksdb("make a checkpoint"))?;
+        remove_empty_log(directory)?;
+        sync_directory(&SystemDisk, directory)?;
+        sync_parent(&SystemDisk, directory)
+    }
+
+    fn statistics(&self) -> StateStatistics {
+        let property = |name: &str, property| self.0.property_int_value_cf(self.0.cf_handle(name)?, property).ok()?;
+        let sum = |of| NAMES.iter().filter_map(|name| property(name, of)).sum();
+        StateStatistics {
+            disk_bytes: sum(rocksdb::properties::LIVE_SST_FILES_SIZE),
+            memory_bytes: sum(rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES),
+            keys_estimate: property("data", rocksdb::properties::ESTIMATE_NUM_KEYS).unwrap_or(0),
+            entries_estimate: sum(rocksdb::properties::ESTIMATE_NUM_KEYS),
+        }
+    }
+}
+
+impl StoreSnapshot for Snapshot<'_> {
+    fn get(&self, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        get(self.db, table, key, &self.options())
+    }
+
+    fn scan(&self, scan: &StoreScan<'_>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
+        let table = column_family(self.db, scan.table)?;
+        let seek = |start: &[u8], skipped_max: usize| {
+            let mut options = self.options();
+            options.fill_cache(scan.fills_cache);
+            options.set_max_skippable_internal_keys(skipped_max as u64);
+            if let Some(end) = scan.end {
+                // Set a bound instead of checking keys in the loop, so that RocksDB does not step over tombstones after the bound.
+                options.set_iterate_upper_bound(end);
+            }
+            let mut iterator = self.db.raw_iterator_cf_opt(table, options);
+            iterator.seek(start);
+            iterator
+        };
+        // RocksDB tells of tombstones only by giving up among them. The scan then goes on after the last key that it has visited, and
+        // gives up later each time, which shows roughly how many there are.
+        let (mut unseen, mut passed) = (scan.start.to_vec(), 0);
+        let scanned = loop {
+            let skipped_max = TOMBSTONES_MAX.max(passed * TOMBSTONES_STEP);
+            let iterator = seek(&unseen, skipped_max);
+            if passed > 0 && iterator.status().is_ok() {
+                (scan.note_empty)(&unseen, iterator.key().or(scan.end), passed);
+            }
+            let scanned = visit_all(iterator, &mut |key, value| {
+                set_to_successor(&mut unseen, key);
+                visit(key, value)
+            });
+            match scanned {
+                Err(error) if error.kind() == ErrorKind::Incomplete => passed = skipped_max,
+                ended => break ended,
+            }
+        };
+        scanned.map_err(StorageError::rocksdb("scan the state"))
+    }
+}
+
+impl Snapshot<'_> {
+    fn options(&self) -> ReadOptions {
+        let mut options = ReadOptions::default();
+        options.set_snapshot(&self.snapshot);
+        options
+    }
+}
+
+fn get(db: &DB, table: &str, key: &[u8], options: &ReadOptions) -> Result<Option<Bytes>, StorageError> {
+    // Use a pinned value, so that it is copied only once, from the block or memtable to the result.
+    let value = db
+        .get_pinned_cf_opt(column_family(db, table)?, key, options)
+        .map_err(StorageError::rocksdb("read the state"))?;
+    Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+}
+
+fn visit_all(mut iterator: DBRawIterator<'_>, visit: &mut Visit<'_>) -> Result<(), rocksdb::Error> {
+    while let Some((key, value)) = iterator.item() {
+        if visit(key, value).is_break() {
+            return Ok(());
+        }
+        iterator.next();
+    }
+    iterator.status()
+}
+
+fn write_batch(db: &DB, buffer: &Buffer) -> Result<WriteBatch, StorageError> {
+    // A capacity equal to the buffer's size is more than enough. If the batch had to grow, it would use twice the memory.
+    let mut writes = WriteBatch::with_capacity_bytes(buffer.bytes);
+    for table in TABLES {
+        let column_family = column_family(db, table_name(table)?)?;
+        // Write the keys in order, since the memtable can insert a key faster if it comes right after the previous one.
+        for (key, value) in buffer.sorted(table) {
+            match value {
+                Some(value) => writes.put_cf(column_family, key, value),
+                None => writes.delete_cf(column_family, key),
+            }
+        }
+    }
+    let applied = column_family(db, APPLIED)?;
+    if let Some(log_id) = &buffer.applied {
+        writes.put_cf(applied, APPLIED_LOG_ID, log_id.encode_to_vec());
+    }
+    if let Some(membership) = &buffer.membership {
+        writes.put_cf(applied, APPLIED_MEMBERSHIP, membership.encode_to_vec());
+    }
+    Ok(writes)
+}
+
+/// Removes the link to RocksDB's write-ahead log, which is empty, since states do not use it.
+fn remove_empty_log(directory: &Path) -> Result<(), StorageError> {
+    for entry in fs::read_dir(directory).map_err(StorageError::file("list", directory))? {
+        let path = entry.map_err(StorageError::file("list", directory))?.path();
+        if path.extension().is_some_and(|extension| extension == LOG)
+            && fs::metadata(&path).map_err(StorageError::file("inspect", &path))?.len() == 0
+        {
+            fs::remove_file(&path).map_err(StorageError::file("remove", &path))?;
+        }
+    }
+    Ok(())
+}
+
+fn column_family<'db>(db: &'db DB, name: &str) -> Result<&'db ColumnFamily, StorageError> {
+    db.cf_handle(name).ok_or_else(|| StorageError::Damaged(format!("the state has no column family {name}")))
+}
+
+fn options(config: &StorageConfig, resources: &RocksDbResources) -> Options {
+    let mut options = resources.options();
+    // Without this, a crash between the flushes of two tables would leave the tables with the effects of different entries.
+    options.set_atomic_flush(true);
+    options.set_max_open_files(i32::from(config.state_open_files_max));
+    options.set_write_buffer_size(config.state_memtable_bytes);
+    options.set_max_write_buffer_number(3);
+    // Most tables of most shards are nearly empty; the default would reserve 1 MiB for each.
+    options.set_arena_block_size(64 << 10);
+    options.set_avoid_unnecessary_blocking_io(true);
+    options.set_bottommost_compression_type(DBCompressionType::Zstd);
+    // At its default level of 3, Zstandard took two fifths of the compactions' time. The first argument is only for zlib.
+    options.set_bottommost_compression_options(-14, 1, 0, 0, true);
+    options
+}
+
+fn column_families(config: &StorageConfig, resources: &RocksDbResources) -> Vec<ColumnFamilyDescriptor> {
+    // The default table stays empty. Without these options, it would get a block cache of its own.
+    NAMES
+        .iter()
+        .chain(&[rocksdb::DEFAULT_COLUMN_FAMILY_NAME])
+        .map(|name| {
+            let mut options = options(config, resources);
+            // Filters only speed up lookups of single keys. The expiry table is only scanned, and the other tables without a filter are
+            // small.
+            resources.set_table_format(&mut options, matches!(*name, "data" | "sessions" | "sql"));
+            if *name == "data" {
+                // In a large state, few keys are in the memtable, and searching it costs a dozen cache misses. This filter has 80 KiB.
+                options.set_memtable_whole_key_filtering(true);
+                options.set_memtable_prefix_bloom_ratio(0.005);
+            }
+            if config.compacts_deletions {
+                options.add_compact_on_deletion_collector_factory(4096, 1024, 0.25);
+            }
+            ColumnFamilyDescriptor::new(*name, options)
+        })
+        .collect()
+}

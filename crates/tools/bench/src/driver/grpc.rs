@@ -1,0 +1,32 @@
+//! Opens gRPC connections and converts gRPC errors, for etcd and for pipelines to Cirrus.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use cirrus_platform::Connector;
+use cirrus_proto::Failure;
+use tonic::Status;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::recorder::OperationError;
+
+/// Returns HTTP/2 connections to one endpoint. Each is opened when it is first used, and again after it breaks.
+pub(crate) fn connections(connector: &Connector, address: &str, count: usize) -> anyhow::Result<Vec<Channel>> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .with_context(|| format!("{address} is not an address"))?
+        .connect_timeout(Duration::from_secs(5))
+        .tcp_nodelay(true);
+    Ok((0..count).map(|_| connector.channel(&endpoint)).collect())
+}
+
+/// Converts a failed call to an error. The error's kind is the failure's reason if there is one, and otherwise the status code.
+pub(crate) fn operation_error(status: &Status, failure: Option<Failure>) -> OperationError {
+    match failure {
+        Some(failure) => OperationError {
+            kind: failure.reason.as_str().into(),
+            message: failure.message,
+            retry_after: failure.retry_after,
+        },
+        None => OperationError::new(cirrus_proto::code_name(status.code()), status.message()),
+    }
+}

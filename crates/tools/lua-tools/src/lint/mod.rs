@@ -1,0 +1,94 @@
+//! Finds probable mistakes in a library's source, without running it.
+//!
+//! | code | meaning |
+//! | --- | --- |
+//! | `syntax-error` | the source does not compile; there are no other warnings |
+//! | `unknown-global` | reads a global variable that the sandbox does not have, and that the source never assigns |
+//! | `unknown-field` | reads a field that a table of the sandbox does not have, for example `kv.gett` |
+//! | `method-call` | calls a function of a sandbox table with a colon, for example `kv:get(key)`, which also passes the table |
+//! | `argument-count` | calls a function of Cirrus with too few or too many arguments |
+//! | `unused-result` | ignores the result of a function that does nothing else, for example `kv.get(key)` |
+//! | `unused-local` | declares a local variable or function that nothing reads, unless its name begins with `_` |
+//! | `not-linted` | Luau compiles the source, but lint cannot read the result |
+//! | `more` | there are more than [`WARNINGS_MAX`] warnings |
+//!
+//! Lint reads the bytecode from Luau's own compiler (`instruction.rs`). It therefore agrees with Luau about every source,
+//! and deeply nested hostile sources use up neither its stack nor its time (docs/decisions/0015). The known names are read from a real
+//! sandbox, and the numbers of arguments come from the functions' own checks.
+
+mod instruction;
+mod locals;
+mod sandbox;
+mod scan;
+mod wording;
+
+use std::panic::catch_unwind;
+
+use mlua::chunk::Compiler;
+
+use cirrus_lua::bytecode::{Chunk, Unreadable};
+use cirrus_lua::sandbox::compile;
+use sandbox::Sandbox;
+
+/// Maximum number of warnings about one source.
+pub const WARNINGS_MAX: usize = 50;
+
+/// A probable mistake in a source.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Warning {
+    /// The line, counted from 1.
+    pub line: u32,
+    /// The column in characters, counted from 1; `None` if it is unknown.
+    pub column: Option<u32>,
+    /// The kind of mistake, such as `unknown-global`. docs/procedures.md lists them all.
+    pub code: &'static str,
+    /// The message for people.
+    pub message: String,
+}
+
+/// Returns warnings about probable mistakes in a source, sorted by line. If there are more than [`WARNINGS_MAX`], returns that many, and a
+/// last one with the code `more`. Takes about as long as compiling the source a few times, and cannot fail.
+pub fn lint(source: &[u8]) -> Vec<Warning> {
+    lint_in(source, Sandbox::get)
+}
+
+/// Like [`lint`], but for a test file, which can use more functions than a library ([`testing`](crate::testing)).
+pub fn lint_test(source: &[u8]) -> Vec<Warning> {
+    lint_in(source, Sandbox::of_tests)
+}
+
+fn lint_in(source: &[u8], sandbox: fn() -> mlua::Result<&'static Sandbox>) -> Vec<Warning> {
+    // A panic while reading bytecode must not make an upload fail.
+    catch_unwind(|| cirrus_guarded_stack::run(|| warnings(source, sandbox)))
+        .unwrap_or_else(|_| vec![not_linted("lint hit a fault")])
+}
+
+fn warnings(source: &[u8], sandbox: fn() -> mlua::Result<&'static Sandbox>) -> Vec<Warning> {
+    // The message begins with the library's name, which is empty here, and the line.
+    if let Err(failure) = compile("", source) {
+        let line = failure.metadata.get("line").and_then(|line| line.parse().ok()).unwrap_or(1);
+        let message =
+            failure.message.trim_start_matches(|char: char| char == ':' || char.is_ascii_digit()).trim_start();
+        return vec![Warning { line, column: None, code: "syntax-error", message: message.to_owned() }];
+    }
+    // Without optimisation, the code keeps the source's order and all local variables. Comments such as `--!optimize 2` could change that,
+    // but Luau obeys them only before the first statement, which is now this empty block.
+    let compiler = Compiler::new().set_optimization_level(0).set_debug_level(2).set_type_info_level(0);
+    let compiled = compiler.compile([b"do end ", source].concat());
+    let Ok(bytecode) = compiled else { return vec![not_linted("it uses up Luau's registers without optimisation")] };
+    let sandbox = match sandbox() {
+        Ok(sandbox) => sandbox,
+        Err(error) => return vec![not_linted(&error.to_string())],
+    };
+    match Chunk::read(&bytecode).and_then(|chunk| Ok(wording::words(scan::scan(&chunk, sandbox)?, source, sandbox))) {
+        Ok(warnings) => warnings,
+        Err(Unreadable) => vec![not_linted("this version of Luau is not known to lint")],
+    }
+}
+
+fn not_linted(why: &str) -> Warning {
+    Warning { line: 1, column: None, code: "not-linted", message: format!("not linted: {why}") }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,152 @@
+//! Finds libraries that have not been uploaded yet, and inspects them as an upload does.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use cirrus_lua::sandbox::library_invalid;
+use cirrus_lua::{Inspected, LibrarySource, inspect};
+use cirrus_lua_tyrant::EXTENSION;
+use cirrus_proto::limits::Limits;
+use cirrus_proto::{Failure, Reason};
+
+/// A place where libraries can be found, for example a directory.
+pub trait LibrarySources {
+    /// Returns the source of a library. `version` is set if a specific version was requested.
+    ///
+    /// Fails with [`Reason::LibraryNotFound`] if it does not exist.
+    fn source(&self, name: &str, version: Option<u64>) -> Result<Bytes, Failure>;
+}
+
+/// Finds libraries and everything that they require. Inspects each library only once.
+pub struct Linker<'a> {
+    sources: &'a dyn LibrarySources,
+    limits: Limits,
+    known: RefCell<BTreeMap<Name, Result<Rc<Linked>, Failure>>>,
+    /// The libraries that are currently being resolved. Each is required by the one before it.
+    wanted: RefCell<Vec<Name>>,
+}
+
+/// A library as an upload would store it, with everything that it requires.
+#[derive(Clone, Debug)]
+pub struct Linked {
+    /// The library itself. Its version is the requested one, or 0 if none was requested; uploads never use 0.
+    pub source: LibrarySource,
+    /// All libraries that it requires, directly or indirectly. Each comes after those that it requires itself.
+    pub required: Vec<LibrarySource>,
+    /// The results of inspecting the library's source.
+    pub inspected: Inspected,
+}
+
+/// A library's name, and its version if one was requested.
+type Name = (String, Option<u64>);
+
+impl<'a> Linker<'a> {
+    /// Creates a linker that searches these sources, and applies the limits of an upload.
+    pub fn new(sources: &'a dyn LibrarySources, limits: &Limits) -> Self {
+        Linker { sources, limits: *limits, known: RefCell::default(), wanted: RefCell::default() }
+    }
+
+    /// Returns the library with everything that it requires.
+    ///
+    /// Fails for the same reasons as [`inspect`] and the sources. If libraries require each other in a cycle, fails with
+    /// [`Reason::LibraryInvalid`].
+    pub fn find(&self, name: &str, version: Option<u64>) -> Result<Rc<Linked>, Failure> {
+        let wanted = (name.to_owned(), version);
+        if let Some(known) = self.known.borrow().get(&wanted) {
+            return known.clone();
+        }
+        if self.wanted.borrow().contains(&wanted) {
+            let circle: Vec<String> = self.wanted.borrow().iter().chain([&wanted]).map(written).collect();
+            return Err(library_invalid(name, format!("{name} requires itself: {}", circle.join(" → ")), None));
+        }
+        self.wanted.borrow_mut().push(wanted.clone());
+        let found = self.link(name, version);
+        self.wanted.borrow_mut().pop();
+        self.known.borrow_mut().insert(wanted, found.clone());
+        found
+    }
+
+    fn link(&self, name: &str, version: Option<u64>) -> Result<Rc<Linked>, Failure> {
+        let source = self.sources.source(name, version)?;
+        let required = RefCell::new(Vec::<LibrarySource>::new());
+        let inspected = inspect(name, &source, &self.limits, &EXTENSION, &|name, version| {
+            let found = self.find(name, version)?;
+            let found: Vec<_> = found.required.iter().chain([&found.source]).cloned().collect();
+            let mut required = required.borrow_mut();
+            for library in &found {
+                if !required.iter().any(|known| known.name == library.name && known.version == library.version) {
+                    required.push(library.clone());
+                }
+            }
+            Ok(found)
+        })?;
+        let requires = inspected.requires.clone();
+        let source = LibrarySource { name: name.to_owned(), version: version.unwrap_or(0), source, requires };
+        Ok(Rc::new(Linked { source, required: required.into_inner(), inspected }))
+    }
+}
+
+fn written((name, version): &Name) -> String {
+    match version {
+        None => name.clone(),
+        Some(version) => format!("{name}@{version}"),
+    }
+}
+
+/// Sources in memory. Their keys are `name` or `name@version`.
+impl LibrarySources for BTreeMap<String, Bytes> {
+    fn source(&self, name: &str, version: Option<u64>) -> Result<Bytes, Failure> {
+        let wanted = written(&(name.to_owned(), version));
+        let missing = || Failure::new(Reason::LibraryNotFound, format!("there is no library {wanted}"));
+        self.get(&wanted).cloned().ok_or_else(missing)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn sources(libraries: &[(&str, &str)]) -> BTreeMap<String, Bytes> {
+        libraries.iter().map(|(name, source)| ((*name).to_owned(), Bytes::from((*source).to_owned()))).collect()
+    }
+
+    #[test]
+    fn what_a_library_requires_stands_before_it_and_once() {
+        let sources = sources(&[
+            ("a", "local b, c = require('b'), require('c') function run() end"),
+            ("b", "local c, d = require('c'), require('d@3') function run() end"),
+            ("c", "function run() end"),
+            ("d@3", "function run() end"),
+        ]);
+        let linker = Linker::new(&sources, &Limits::DEFAULT);
+        let found = linker.find("a", None).unwrap();
+        let names: Vec<_> = found.required.iter().map(|library| (library.name.as_str(), library.version)).collect();
+        assert_eq!(names, [("c", 0), ("d", 3), ("b", 0)]);
+        assert_eq!(found.required[2].requires[1].written, "d@3");
+        assert_eq!((found.source.version, found.source.requires[0].version), (0, 0));
+    }
+
+    #[test]
+    fn circles_and_what_is_missing_are_named() {
+        let sources = sources(&[
+            ("a", "require('b') function run() end"),
+            ("b", "require('a') function run() end"),
+            ("c", "require('nowhere') function run() end"),
+            ("d", "function run("),
+        ]);
+        let linker = Linker::new(&sources, &Limits::DEFAULT);
+        for (name, message) in [
+            ("a", "a requires \"b\": b requires \"a\": a requires itself: a → b → a"),
+            ("c", "c requires \"nowhere\": there is no library nowhere"),
+        ] {
+            let failure = linker.find(name, None).unwrap_err();
+            assert_eq!((failure.reason, failure.message.as_str()), (Reason::LibraryInvalid, message));
+        }
+        assert_eq!(linker.find("nowhere", None).unwrap_err().reason, Reason::LibraryNotFound);
+        let failure = linker.find("d", None).unwrap_err();
+        assert_eq!(failure.metadata["line"], "1", "{failure}");
+    }
+}

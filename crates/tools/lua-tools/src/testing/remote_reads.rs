@@ -1,0 +1,68 @@
+//! Holds a test's calls to the limit on what a transaction may read from other shards.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use cirrus_kv::{View, ViewError, Visit, tables};
+use cirrus_proto::internal::v1::Table;
+use cirrus_proto::routing::shard_of_key;
+use cirrus_proto::v1::SlotRange;
+use cirrus_proto::{Failure, Reason};
+
+use super::TestSettings;
+
+/// A view that measures what one call reads outside its shard. A cluster reads ahead, so it may count a little more.
+pub(super) struct RemoteReads<'v> {
+    state: &'v dyn View,
+    home: SlotRange,
+    limit_bytes: usize,
+    /// A transaction fetches each entry only once.
+    seen: RefCell<BTreeSet<(Table, Vec<u8>)>>,
+    bytes: Cell<usize>,
+}
+
+impl<'v> RemoteReads<'v> {
+    /// Creates the view for a call with this first key.
+    pub(super) fn new(state: &'v dyn View, key: &[u8], settings: &TestSettings) -> Self {
+        let home = SlotRange::at_founding(shard_of_key(key, settings.shard_count), settings.shard_count);
+        let limit_bytes = settings.limits.transaction_read_bytes;
+        RemoteReads { state, home, limit_bytes, seen: RefCell::default(), bytes: Cell::new(0) }
+    }
+
+    /// Fails with TRANSACTION_TOO_LARGE if the call has read too much.
+    pub(super) fn check(&self) -> Result<(), Failure> {
+        let (actual, limit) = (self.bytes.get(), self.limit_bytes);
+        if actual <= limit {
+            return Ok(());
+        }
+        let text = format!(
+            "the request reads {actual} bytes from other shards, above the limit of {limit}; nothing was changed"
+        );
+        let failure = Failure::new(Reason::TransactionTooLarge, text).with("field", "limits.transaction_read_bytes");
+        Err(failure.with("actual", actual).with("limit", limit))
+    }
+
+    fn note(&self, table: Table, key: &[u8], value: &[u8]) {
+        let is_remote = match table {
+            Table::Data => !self.home.has_key(key),
+            _ => tables::owner_of(table, key, true).is_some_and(|user| !self.home.covers(SlotRange::of_user(&user))),
+        };
+        if is_remote && self.seen.borrow_mut().insert((table, key.to_vec())) {
+            self.bytes.set(self.bytes.get() + key.len() + value.len());
+        }
+    }
+}
+
+impl View for RemoteReads<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        Ok(self.state.get(table, key)?.inspect(|value| self.note(table, key, value)))
+    }
+
+    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+        self.state.scan(table, start, end, &mut |key, value| {
+            self.note(table, key, value);
+            visit(key, value)
+        })
+    }
+}

@@ -1,0 +1,91 @@
+//! The outcome of a test.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_lua::Step;
+use cirrus_proto::Failure;
+
+/// The report on one test.
+#[derive(Clone, Debug)]
+pub struct TestReport {
+    /// The name of the test's function.
+    pub name: String,
+    /// How long it took.
+    pub took: Duration,
+    /// Why it failed; `None` if it passed.
+    pub failure: Option<Box<TestFailure>>,
+    /// The lines that the test and its calls logged and printed, up to 1,000.
+    pub output: Vec<String>,
+    /// The last call that the test made.
+    pub last_call: Option<TestCall>,
+}
+
+/// Why a test or a whole test file failed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TestFailure {
+    /// The message, without the position.
+    pub message: String,
+    /// The line in the test file, if it is known.
+    pub line: Option<u32>,
+    /// If two values were compared, the expected one, formatted as Lua source.
+    pub expected: Option<String>,
+    /// The actual value.
+    pub actual: Option<String>,
+    /// The reason, if a call failed.
+    pub reason: Option<String>,
+    /// The stack, the innermost call first. It contains positions in the test file and in the libraries that the file requires.
+    pub stack: Vec<Frame>,
+}
+
+/// A position in a source.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Frame {
+    /// The name of the test file or library.
+    pub source: String,
+    /// The line, counted from 1.
+    pub line: u32,
+    /// The function, if it has a name.
+    pub function: Option<String>,
+}
+
+/// A call that a test made.
+#[derive(Clone, Debug)]
+pub struct TestCall {
+    /// The function that was called, as "library.function".
+    pub procedure: String,
+    /// The key and the arguments, formatted as Lua source.
+    pub arguments: Vec<String>,
+    /// The result, formatted as Lua source, or the failure.
+    pub outcome: Result<String, Failure>,
+    /// The steps of the call, up to 1,000.
+    pub steps: Vec<Step>,
+    /// The writes of the call, one for each key. Empty if it failed.
+    pub writes: Vec<TestWrite>,
+}
+
+/// A key that a call has written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TestWrite {
+    /// The key.
+    pub key: Bytes,
+    /// Its new value; `None` if it was removed.
+    pub value: Option<Bytes>,
+    /// The time at which the value expires, in Unix milliseconds; 0 means never.
+    pub expires_at_ms: u64,
+}
+
+impl TestFailure {
+    /// Creates the failure of a file that cannot be compiled.
+    pub(super) fn of_file(file: &str, failure: &Failure) -> Box<Self> {
+        let line: Option<u32> = failure.metadata.get("line").and_then(|line| line.parse().ok());
+        let place = line.map(|line| format!("{file}:{line}: ")).unwrap_or_default();
+        let message = failure.message.strip_prefix(&place).unwrap_or(&failure.message).to_owned();
+        Box::new(TestFailure { message, line, ..TestFailure::default() })
+    }
+
+    /// Creates the failure for an internal error, which is not the test's fault.
+    pub(super) fn internal(error: &mlua::Error) -> Box<Self> {
+        Box::new(TestFailure { message: error.to_string(), ..TestFailure::default() })
+    }
+}

@@ -1,0 +1,102 @@
+//! In a library's tests, timers and messages behave as in a cluster.
+
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use cirrus_lua_tools::Linker;
+use cirrus_lua_tools::testing::{TestFile, TestReport, TestSettings, run_tests};
+
+const LATER: &str = "
+function set(key, ...) timer.set(...) end
+function post(key, ...) send(...) end
+function undone(key) timer.set('t', 0, 'later.note', 'x') error('no') end
+function again(key) timer.set('t', 0, 'later.again') end
+---@procedure note
+---@param text string
+function note(key, text) kv.append(key, text .. (now() % 100000) .. ' ') end
+---@procedure look
+---@read_only
+function look(key) timer.set('t', 0, 'later.note', 'x') end
+";
+
+fn run(settings: &TestSettings, body: &str) -> TestReport {
+    let libraries = [
+        ("post", include_str!("../../../../tests/lua/post.lua")),
+        ("later", LATER),
+        ("own", "timer = 2 function send(key) return timer end function use(key) return send(key) + 1 end"),
+    ];
+    let sources = BTreeMap::from(libraries.map(|(name, source)| (name.to_owned(), Bytes::from(source))));
+    let mut settings = settings.clone();
+    settings.limits.call_cpu_ms = 30_000;
+    let (source, mut reports) = (format!("function test() {body}\nend"), Vec::new());
+    let (file, linker) =
+        (TestFile { name: "test.lua", source: source.as_bytes() }, Linker::new(&sources, &settings.limits));
+    run_tests(file, &linker, &settings, &|_| true, &mut |report| reports.push(report)).unwrap();
+    reports.remove(0)
+}
+
+fn passes(body: &str) -> TestReport {
+    let report = run(&TestSettings::default(), body);
+    assert_eq!(report.failure, None);
+    report
+}
+
+#[test]
+fn a_library_may_use_the_names_for_itself() {
+    passes("expect.equal({call('own.send', 'k'), (call('own.use', 'k'))}, {2, 3})");
+}
+
+#[test]
+fn advance_runs_each_timer_at_its_time() {
+    passes(
+        "for name, after in {a = 30, b = 10, c = 20} do call('later.set', 'k', name, now() + after, 'later.note', name) end
+         call('later.set', 'k', 'c', now() + 50, 'later.note', 'C')
+         expect.error('PROCEDURE_FAILED', call, 'later.undone', 'k')
+         advance(9) expect.equal(kv.get('k'), nil)
+         advance(40) expect.equal(kv.get('k'), 'b10 a30 ')
+         advance(1000) expect.equal(kv.get('k'), 'b10 a30 C50 ')",
+    );
+}
+
+#[test]
+fn advance_delivers_messages_in_order_and_retries_them() {
+    let report = passes(
+        "kv.put('{bob}.closed', 1) call('post.mail', 'ada', 'bob', 3, 1)
+         advance(1000) kv.delete('{bob}.closed')
+         advance(1999) expect.equal(kv.get('{bob}.got.ada'), nil)
+         advance(1) expect.equal({kv.get('{bob}.got.ada'), kv.get('{ada}.got.bob'), kv.get('{bob}.wrong')}, {'3', '3'})",
+    );
+    assert!(report.output.len() == 2 && report.output[1].starts_with("post.receive: attempt 2 failed"), "{report:?}");
+}
+
+#[test]
+fn wrong_timers_and_messages_are_refused_at_once() {
+    passes(
+        "for _, case in {
+             {'INVALID_FIELD', 'later.set', '', 0, 'later.note'},
+             {'INVALID_FIELD', 'later.set', string.rep('n', 257), 0, 'later.note'},
+             {'INVALID_FIELD', 'later.set', 't', -1, 'later.note'},
+             {'INVALID_FIELD', 'later.set', 't', 0, 'later@1.note'},
+             {'INVALID_FIELD', 'later.set', 't', 0, '../later.note'},
+             {'VALUE_TOO_LARGE', 'later.set', 't', 0, 'later.note', string.rep('v', 65536)},
+             {'FUNCTION_NOT_FOUND', 'later.set', 't', 0, 'later.gone'},
+             {'LIBRARY_NOT_FOUND', 'later.set', 't', 0, 'gone.note'},
+             {'PERMISSION_DENIED', 'later.set', 'bob', 0, 'post.receive'},
+             {'PERMISSION_DENIED', 'later.post', 'bob', 'later.note'},
+             {'PERMISSION_DENIED', 'later.post', 'bob', 'post.ring'},
+             {'PERMISSION_DENIED', 'post.receive', {number = 1, hops = 0}, 'bob'},
+             {'KEY_EMPTY', 'later.post', '', 'post.receive'},
+             {'READ_ONLY', 'later.look'},
+         } do expect.error(case[1], call, case[2], 'k', unpack(case, 3)) end
+         expect.match(select(2, pcall(timer.cancel, 't')), 'only a procedure')",
+    );
+}
+
+#[test]
+fn a_timer_that_is_always_due_ends_its_test() {
+    let settings = TestSettings { test_cpu_ms: 100, ..TestSettings::default() };
+    let report = run(&settings, "call('later.again', 'k') advance(0)");
+    assert!(report.failure.as_ref().is_some_and(|failure| failure.message.contains("CPU time")), "{report:?}");
+}

@@ -1,0 +1,388 @@
+//! A simulated network of byte streams, which behave like TCP connections: what arrives is complete and in order, but may arrive late.
+//! Links between hosts can be cut, in one direction or both, and connections can break. A firewall can block the connections that one
+//! host opens to another, and addresses can lead to the wrong hosts.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes};
+use cirrus_platform::{Connector, Stream};
+use futures::FutureExt as _;
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::mpsc;
+use tokio::time::Sleep;
+
+use crate::randomness::Dice;
+use crate::time;
+use crate::wiretap::{Overheard, Wiretap};
+
+/// The number of the host with all clients.
+pub(crate) const CLIENTS: usize = 0;
+
+/// Returns the address of a node, which are counted from 1.
+pub(crate) fn address(id: usize) -> String {
+    format!("node-{id}:7100")
+}
+
+/// Accepted connections, on their way to a host.
+pub(crate) type Accepted = mpsc::UnboundedReceiver<Box<dyn Stream>>;
+
+/// The network. Clones refer to the same network.
+#[derive(Clone)]
+pub(crate) struct Network(Arc<Mutex<State>>);
+
+struct State {
+    dice: Dice,
+    /// Added to every delay.
+    distance: Duration,
+    /// The longest usual delay, in microseconds.
+    delay_max_us: u64,
+    /// Whether one message in a hundred takes up to twenty times as long as usual.
+    has_spikes: bool,
+    /// Replaces the usual delay while the network is slow.
+    slow_max_us: Option<u64>,
+    hosts: BTreeMap<String, (usize, Presence)>,
+    /// Pairs of hosts. What the first sends does not reach the second.
+    cuts: BTreeSet<(usize, usize)>,
+    /// Pairs of hosts. The first cannot connect to the second, and what it sends on its open connections does not arrive.
+    blocked: BTreeSet<(usize, usize)>,
+    /// Whether blocked connections are refused and reset, instead of being silent.
+    rejects: bool,
+    /// Whether each node's address leads the other nodes to the next node.
+    misdirects: bool,
+    pipes: Vec<Weak<Mutex<Pipe>>>,
+    /// What the wiretaps have heard. `None` if connections have none.
+    overheard: Option<Vec<Overheard>>,
+}
+
+/// Whether and how a host answers.
+enum Presence {
+    Listens(mpsc::UnboundedSender<Box<dyn Stream>>),
+    /// The machine runs, but not the process: connections are refused.
+    Refuses,
+    /// The machine is off: nobody answers.
+    Silent,
+}
+
+/// One direction of a connection.
+struct Pipe {
+    from: usize,
+    to: usize,
+    /// The host that opened the connection, and the other.
+    opened: (usize, usize),
+    arriving: VecDeque<(Duration, Bytes)>,
+    /// When everything that was sent so far has arrived.
+    last: Duration,
+    /// When the end of the stream arrives.
+    ends: Option<Duration>,
+    /// Whether the connection broke.
+    broken: bool,
+    reader: Option<Waker>,
+}
+
+impl Network {
+    pub(crate) fn new(mut dice: Dice) -> Network {
+        let delay_max_us = dice.one_of(&[2_500, 4_000, 10_000]);
+        let state = State {
+            dice,
+            distance: Duration::ZERO,
+            delay_max_us,
+            has_spikes: true,
+            slow_max_us: None,
+            hosts: BTreeMap::new(),
+            cuts: BTreeSet::new(),
+            blocked: BTreeSet::new(),
+            rejects: false,
+            misdirects: false,
+            pipes: Vec::new(),
+            overheard: None,
+        };
+        Network(Arc::new(Mutex::new(state)))
+    }
+
+    /// Returns a network in which no message takes longer than usual.
+    pub(crate) fn steady(dice: Dice) -> Network {
+        let network = Network::new(dice);
+        network.make_steady();
+        network
+    }
+
+    /// From now on, no message takes longer than usual.
+    pub(crate) fn make_steady(&self) {
+        self.0.lock().has_spikes = false;
+    }
+
+    /// Taps all further connections between nodes.
+    pub(crate) fn tap(&self) {
+        self.0.lock().overheard = Some(Vec::new());
+    }
+
+    /// Returns what the wiretaps have heard since the last call.
+    pub(crate) fn take_overheard(&self) -> Vec<Overheard> {
+        self.0.lock().overheard.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    /// Makes a host reachable at an address.
+    pub(crate) fn listen(&self, address: &str, host: usize) -> Accepted {
+        let (sender, accepted) = mpsc::unbounded_channel();
+        self.set_presence(address, host, Presence::Listens(sender));
+        // The other side of connections from before a power cut learns of it now.
+        self.break_connections(|pipe| pipe.from == host || pipe.to == host);
+        accepted
+    }
+
+    /// Makes a host unreachable. If its machine has no power, nobody answers for it.
+    pub(crate) fn leave(&self, address: &str, host: usize, has_power: bool) {
+        let presence = if has_power { Presence::Refuses } else { Presence::Silent };
+        self.set_presence(address, host, presence);
+    }
+
+    fn set_presence(&self, address: &str, host: usize, presence: Presence) {
+        let previous = self.0.lock().hosts.insert(address.to_owned(), (host, presence));
+        // This may drop connections that were not accepted yet, which need the lock.
+        drop(previous);
+    }
+
+    /// Replaces all cuts. Everything that was held up arrives soon if its way is free now.
+    pub(crate) fn cut(&self, cuts: BTreeSet<(usize, usize)>) {
+        self.0.lock().cuts = cuts;
+        self.wake_readers();
+    }
+
+    /// Replaces the firewall's rules: the first host of each pair cannot connect to the second.
+    pub(crate) fn block(&self, blocked: BTreeSet<(usize, usize)>, rejects: bool) {
+        self.break_connections(|pipe| rejects && blocked.contains(&pipe.opened));
+        let mut state = self.0.lock();
+        (state.blocked, state.rejects) = (blocked, rejects);
+        drop(state);
+        self.wake_readers();
+    }
+
+    /// Lets the nodes exchange their addresses, which breaks their connections, while the names are stale. Or sets the names right, which
+    /// leaves the connections to the wrong nodes open.
+    pub(crate) fn misdirect(&self, misdirects: bool) {
+        self.0.lock().misdirects = misdirects;
+        self.break_connections(|pipe| misdirects && pipe.from != CLIENTS && pipe.to != CLIENTS);
+    }
+
+    fn wake_readers(&self) {
+        let readers: Vec<Waker> = {
+            let mut state = self.0.lock();
+            state.pipes.retain(|pipe| pipe.strong_count() > 0);
+            state.pipes.iter().filter_map(|pipe| pipe.upgrade()?.lock().reader.take()).collect()
+        };
+        readers.into_iter().for_each(Waker::wake);
+    }
+
+    /// Moves all hosts apart, so that each message takes this much longer.
+    pub(crate) fn set_distance(&self, distance: Duration) {
+        self.0.lock().distance = distance;
+    }
+
+    /// Makes the network slow, with this longest delay, or as fast as usual.
+    pub(crate) fn slow_down(&self, delay_max: Option<Duration>) {
+        self.0.lock().slow_max_us = delay_max.map(|delay_max| delay_max.as_micros() as u64);
+    }
+
+    /// Breaks the connections between two hosts. What was on its way is lost.
+    pub(crate) fn reset(&self, one: usize, other: usize) {
+        self.break_connections(|pipe| [(one, other), (other, one)].contains(&(pipe.from, pipe.to)));
+    }
+
+    fn break_connections(&self, concerned: impl Fn(&Pipe) -> bool) {
+        let pipes: Vec<_> = self.0.lock().pipes.iter().filter_map(Weak::upgrade).collect();
+        for pipe in pipes {
+            let mut pipe = pipe.lock();
+            if concerned(&pipe) {
+                pipe.broken = true;
+                let reader = pipe.reader.take();
+                drop(pipe);
+                reader.into_iter().for_each(Waker::wake);
+            }
+        }
+    }
+
+    fn delay(&self) -> Duration {
+        let mut state = self.0.lock();
+        let most = state.slow_max_us.unwrap_or(state.delay_max_us);
+        let is_slow = state.has_spikes && state.dice.once_in(100);
+        state.distance + Duration::from_micros(state.dice.within(2_000..=if is_slow { most * 20 } else { most }))
+    }
+
+    fn is_cut(&self, pipe: &Pipe) -> bool {
+        let state = self.0.lock();
+        state.cuts.contains(&(pipe.from, pipe.to)) || pipe.opened.0 == pipe.from && state.blocked.contains(&pipe.opened)
+    }
+
+    /// Returns what opens connections from a host.
+    pub(crate) fn connector(&self, host: usize) -> Connector {
+        let network = self.clone();
+        Connector::new(Arc::new(move |address, _| network.clone().dial(host, address).boxed()))
+    }
+
+    async fn dial(self, from: usize, address: String) -> io::Result<Box<dyn Stream>> {
+        tokio::time::sleep(self.delay()).await;
+        let reached = {
+            let state = self.0.lock();
+            let named = match state.misdirects && from != CLIENTS {
+                true => state.hosts.iter().find(|(other, _)| **other > address).or(state.hosts.first_key_value()),
+                false => state.hosts.get_key_value(&address),
+            };
+            match named.map(|(_, host)| host) {
+                Some((to, _)) if state.blocked.contains(&(from, *to)) => state.rejects.then_some(None),
+                Some((to, _)) if state.cuts.contains(&(from, *to)) || state.cuts.contains(&(*to, from)) => None,
+                Some((_, Presence::Silent)) => None,
+                Some((to, Presence::Listens(sender))) => Some(Some((*to, sender.clone()))),
+                Some((_, Presence::Refuses)) | None => Some(None),
+            }
+        };
+        // Nobody answers, so the caller waits for its own time limit.
+        let Some(reached) = reached else { return std::future::pending().await };
+        let Some((to, accepted)) = reached else { return Err(io::ErrorKind::ConnectionRefused.into()) };
+        let (there, back) = (self.pipe(from, to, (from, to)), self.pipe(to, from, (from, to)));
+        let end = |incoming: &Arc<Mutex<Pipe>>, outgoing: &Arc<Mutex<Pipe>>| End {
+            network: self.clone(),
+            incoming: incoming.clone(),
+            outgoing: outgoing.clone(),
+            timer: None,
+            wiretap: None,
+        };
+        accepted.send(Box::new(end(&there, &back))).map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
+        let mut near = end(&back, &there);
+        near.wiretap = (from != CLIENTS && self.0.lock().overheard.is_some()).then(|| Wiretap::new(from, to));
+        tokio::time::sleep(self.delay()).await;
+        Ok(Box::new(near))
+    }
+
+    fn pipe(&self, from: usize, to: usize, opened: (usize, usize)) -> Arc<Mutex<Pipe>> {
+        let pipe = Pipe {
+            from,
+            to,
+            opened,
+            arriving: VecDeque::new(),
+            last: Duration::ZERO,
+            ends: None,
+            broken: false,
+            reader: None,
+        };
+        let pipe = Arc::new(Mutex::new(pipe));
+        self.0.lock().pipes.push(Arc::downgrade(&pipe));
+        pipe
+    }
+
+    fn has_power(&self, host: usize) -> bool {
+        let state = self.0.lock();
+        !state.hosts.values().any(|(other, presence)| *other == host && matches!(presence, Presence::Silent))
+    }
+}
+
+/// One end of a connection.
+struct End {
+    network: Network,
+    incoming: Arc<Mutex<Pipe>>,
+    outgoing: Arc<Mutex<Pipe>>,
+    timer: Option<Pin<Box<Sleep>>>,
+    wiretap: Option<Wiretap>,
+}
+
+impl End {
+    /// Sends the end of the stream.
+    fn close(&self) {
+        let (delay, now) = (self.network.delay(), time::now());
+        let mut pipe = self.outgoing.lock();
+        if pipe.ends.is_none() {
+            pipe.ends = Some(pipe.last.max(now + delay));
+        }
+        let reader = pipe.reader.take();
+        drop(pipe);
+        reader.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl AsyncRead for End {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        loop {
+            let arrives = {
+                let now = time::now();
+                let mut pipe = self.incoming.lock();
+                if pipe.broken {
+                    return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+                }
+                let is_cut = self.network.is_cut(&pipe);
+                let next = pipe.arriving.front().map(|(at, _)| *at).or(pipe.ends).filter(|_| !is_cut);
+                match next {
+                    Some(at) if at <= now => {
+                        // If nothing is left, this is the end of the stream.
+                        if let Some((_, bytes)) = pipe.arriving.front_mut() {
+                            let length = bytes.len().min(buffer.remaining());
+                            buffer.put_slice(&bytes[..length]);
+                            bytes.advance(length);
+                            if bytes.is_empty() {
+                                pipe.arriving.pop_front();
+                            }
+                        }
+                        return Poll::Ready(Ok(()));
+                    }
+                    next => {
+                        pipe.reader = Some(context.waker().clone());
+                        next.map(|at| at - now)
+                    }
+                }
+            };
+            let Some(arrives) = arrives else { return Poll::Pending };
+            let mut timer = Box::pin(tokio::time::sleep(arrives));
+            if timer.poll_unpin(context).is_pending() {
+                self.timer = Some(timer);
+                return Poll::Pending;
+            }
+        }
+    }
+}
+
+impl AsyncWrite for End {
+    fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let (delay, now) = (self.network.delay(), time::now());
+        let mut pipe = self.outgoing.lock();
+        if pipe.broken || self.incoming.lock().broken {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        }
+        pipe.last = pipe.last.max(now + delay);
+        let at = pipe.last;
+        pipe.arriving.push_back((at, Bytes::copy_from_slice(bytes)));
+        let reader = pipe.reader.take();
+        drop(pipe);
+        reader.into_iter().for_each(Waker::wake);
+        if let Some(heard) = self.wiretap.as_mut().map(|wiretap| wiretap.hear(bytes)) {
+            self.network.0.lock().overheard.get_or_insert_default().extend(heard);
+        }
+        Poll::Ready(Ok(bytes.len()))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.close();
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for End {
+    fn drop(&mut self) {
+        // After a power cut, the other side hears nothing until the machine is back.
+        let host = self.outgoing.lock().from;
+        if self.network.has_power(host) {
+            self.close();
+        }
+    }
+}
