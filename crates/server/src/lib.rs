@@ -12,11 +12,11 @@
 //! | [`serve`], `lifecycle`, `simulated` | start and stop a node |
 //! | [`config`], `telemetry` | its settings; its log, metrics and traces |
 //! | `listener` | accepts a limited number of connections, and closes those that make no progress |
-//! | `grpc`, `http`, `sphivedb` | one protocol each: bytes to operations and back. They get a `Frontend`, and nothing else of the node |
+//! | `grpc`, `http`, `sphivedb` | one protocol each: bytes to operations and back. They get a `Gateway`, and nothing else of the node |
 //! | `peers` | the requests between nodes |
 //!
 //! Invariants:
-//! - No body is read before the frontend has found out who sends it, and every body has a deadline.
+//! - No body is read before the gateway has found out who sends it, and every body has a deadline.
 //! - A connection is closed if its client begins a request and does not finish it, or does not read its answers.
 //!
 //! Next stop on a request's path: `cirrus-gateway`.

@@ -1,10 +1,10 @@
-//! Connects `cirrus-redis` to the frontend.
+//! Connects `cirrus-redis` to the gateway.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cirrus_gateway::{Frontend, Messages, Session, Sessions, Transport};
+use cirrus_gateway::{Gateway, Messages, Session, Sessions, Transport};
 use cirrus_limiter::{Limiter, Tenant};
 use cirrus_platform::Stream;
 use cirrus_proto::internal::v1::Caller;
@@ -18,25 +18,25 @@ use crate::config::ServerConfig;
 #[derive(Clone)]
 pub(crate) struct RedisPort {
     service: Arc<Service>,
-    frontend: Arc<Frontend>,
+    gateway: Arc<Gateway>,
     sessions: Arc<Sessions>,
     buffers: Limiter,
 }
 
 impl RedisPort {
-    pub(crate) fn new(frontend: &Arc<Frontend>, config: &ServerConfig, port_offset: i32) -> RedisPort {
+    pub(crate) fn new(gateway: &Arc<Gateway>, config: &ServerConfig, port_offset: i32) -> RedisPort {
         let transfer_timeout = Duration::from_millis(config.limits.answer_idle_ms);
         RedisPort {
             service: Service::new(Settings { is_cluster: config.redis.cluster, port_offset, transfer_timeout }),
-            frontend: frontend.clone(),
-            sessions: Sessions::new(frontend.clone(), "Redis"),
+            gateway: gateway.clone(),
+            sessions: Sessions::new(gateway.clone(), "Redis"),
             buffers: Limiter::with_metric("KiB of Redis buffers", config.limits.answer_bytes >> 10),
         }
     }
 
     /// Empties the caches of users who are erased, until the future is dropped.
     pub(crate) async fn forget_erased_users(self) {
-        let mut erasures = self.frontend.erasures();
+        let mut erasures = self.gateway.erasures();
         loop {
             erasures.changed().await;
             self.service.forget_users(&|user| erasures.of_user(user) > 0);
@@ -54,10 +54,10 @@ struct Accepted<'a>(&'a RedisPort, &'a dyn Transport);
 #[async_trait]
 impl Login for Accepted<'_> {
     async fn log_in(&self, secret: Option<[&[u8]; 2]>) -> Result<Arc<dyn Backend>, Failure> {
-        let Accepted(RedisPort { frontend, sessions, buffers, .. }, transport) = self;
+        let Accepted(RedisPort { gateway, sessions, buffers, .. }, transport) = self;
         Ok(Arc::new(LoggedIn {
             session: sessions.log_in(*transport, secret).await?,
-            frontend: frontend.clone(),
+            gateway: gateway.clone(),
             buffers: buffers.clone(),
         }))
     }
@@ -65,7 +65,7 @@ impl Login for Accepted<'_> {
 
 struct LoggedIn {
     session: Session,
-    frontend: Arc<Frontend>,
+    gateway: Arc<Gateway>,
     buffers: Limiter,
 }
 
@@ -76,11 +76,11 @@ impl Backend for LoggedIn {
     }
 
     fn limits(&self) -> Limits {
-        self.frontend.limits()
+        self.gateway.limits()
     }
 
     fn now_ms(&self) -> u64 {
-        self.frontend.now_ms()
+        self.gateway.now_ms()
     }
 
     fn tenant(&self) -> Tenant {
@@ -93,7 +93,7 @@ impl Backend for LoggedIn {
 
     fn erasures(&self) -> u32 {
         let user = self.session.client().only_user();
-        if user.is_empty() { 0 } else { self.frontend.erasures().of_user(user) }
+        if user.is_empty() { 0 } else { self.gateway.erasures().of_user(user) }
     }
 
     fn revocation(&self) -> Option<Failure> {

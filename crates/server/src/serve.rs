@@ -19,7 +19,7 @@ use tonic_health::server::HealthReporter;
 use crate::config::{ServerConfig, validation};
 use crate::error::ServeError;
 use crate::http::console::{self, Console, ConsoleFiles};
-use crate::http::{self, Gateway, HttpHosts};
+use crate::http::{self, HttpHosts, Ingress};
 use crate::lifecycle::running::Running;
 use crate::lifecycle::stop::{AfterStop, Stop};
 use crate::lifecycle::{certificate, readiness, restart, supervisor};
@@ -91,10 +91,10 @@ pub async fn run(
         Limiter::with_metric("subscriptions over HTTP", limits.connections.min(subscriptions_by_files(files)));
     let http_table = table("http", Protocol::Http1, HTTP_CONNECTIONS_MAX).with_slots_for(subscriptions.clone());
     let http_connections = Connections::new(http_listener, http_table);
-    let gateway = Arc::new(Gateway::new(HttpHosts::of(&config), HTTP_REQUESTS_MAX, subscriptions));
-    let for_pages = http::api::router(gateway.clone())
-        .merge(grpc::web::router(gateway.clone()))
-        .merge(http::libsql::router(gateway.clone()));
+    let ingress = Arc::new(Ingress::new(HttpHosts::of(&config), HTTP_REQUESTS_MAX, subscriptions));
+    let for_pages = http::api::router(ingress.clone())
+        .merge(grpc::web::router(ingress.clone()))
+        .merge(http::libsql::router(ingress.clone()));
     let for_pages = match &config.http_origins[..] {
         [] => for_pages,
         origins => for_pages.route_layer(http::cors::layer(origins)),
@@ -102,7 +102,7 @@ pub async fn run(
     let router = http::probes::router(stop.state.subscribe(), recorder.clone())
         .merge(for_pages)
         .merge(console::router(Console { files: console, needs_tls: tls.is_some() && !config.insecure }))
-        .merge(sphivedb::router(gateway.clone(), config.sql.http_body_bytes));
+        .merge(sphivedb::router(ingress.clone(), config.sql.http_body_bytes));
     background.spawn(http::serve(http_connections, tls.clone(), http_address, router));
 
     let address = config.advertise.clone().unwrap_or_else(|| grpc_address.to_string());
@@ -117,12 +117,12 @@ pub async fn run(
     let running = Running::new(&node, &config, stop, health)?;
     let audit = running.audit.clone();
     background.spawn(audit.clone().run());
-    background.spawn(running.frontend.clone().follow_identity_provider());
-    background.spawn(running.frontend.clone().sample_metrics());
-    gateway.open(running.frontend.clone());
+    background.spawn(running.gateway.clone().follow_identity_provider());
+    background.spawn(running.gateway.clone().sample_metrics());
+    ingress.open(running.gateway.clone());
     if let Some((listener, own)) = redis_listener.zip(redis_address) {
         let connections = Connections::new(listener, table("redis", Protocol::Pooled, connections_max));
-        let port = RedisPort::new(&running.frontend, &config, i32::from(own.port()) - i32::from(grpc_address.port()));
+        let port = RedisPort::new(&running.gateway, &config, i32::from(own.port()) - i32::from(grpc_address.port()));
         background.spawn(port.clone().forget_erased_users());
         background.spawn(serve_each(connections, tls.clone(), move |stream, state| {
             let (port, peer) = (port.clone(), state.peer.get().map(ToString::to_string).unwrap_or_default());
@@ -131,14 +131,14 @@ pub async fn run(
     }
     if let Some(listener) = memcached_listener {
         let connections = Connections::new(listener, table("memcached", Protocol::Pooled, connections_max));
-        let service = memcached::service(&running.frontend, &config);
+        let service = memcached::service(&running.gateway, &config);
         background.spawn(serve_each(connections, tls.clone(), move |stream, state| {
             let service = service.clone();
             async move { cirrus_memcached::serve(&service, stream, &*state).await }
         }));
     }
     let (links, accepted_links) = mpsc::channel(1);
-    background.spawn(peers::serve_links(node.replication().clone(), running.frontend.clone(), accepted_links));
+    background.spawn(peers::serve_links(node.replication().clone(), running.gateway.clone(), accepted_links));
     let connections = Connections::new(grpc_listener, table("grpc", Protocol::Http2, connections_max));
     let accepted = connections.into_stream(Some(links), tls.clone());
     tracing::info!(

@@ -49,8 +49,8 @@ impl SimulatedNode {
         let running = Running::new(&node, config, Stop::new(), HealthReporter::new())?;
         Ok(SimulatedNode {
             node,
-            memcached: crate::memcached::service(&running.frontend, config),
-            redis: crate::redis::RedisPort::new(&running.frontend, config, 0),
+            memcached: crate::memcached::service(&running.gateway, config),
+            redis: crate::redis::RedisPort::new(&running.gateway, config, 0),
             running,
         })
     }

@@ -1,4 +1,4 @@
-//! The frontend knows no protocol, and a protocol knows nothing of the node but the frontend.
+//! The gateway knows no protocol, and a protocol knows nothing of the node but the gateway.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
@@ -10,17 +10,17 @@ fn in_crates(path: &str) -> PathBuf {
 }
 
 #[test]
-fn the_frontend_depends_on_no_library_for_a_protocol() {
+fn the_gateway_depends_on_no_library_for_a_protocol() {
     let manifest = std::fs::read_to_string(in_crates("protocols/gateway/Cargo.toml")).unwrap();
     let lines: Vec<&str> = manifest.lines().filter(|line| !line.starts_with('#')).collect();
     assert!(lines.contains(&"cirrus-control-plane.workspace = true"));
     for library in ["tonic", "hyper", "axum", "http", "h2", "tower"] {
-        assert!(!lines.iter().any(|line| line.contains(library)), "the frontend depends on {library}");
+        assert!(!lines.iter().any(|line| line.contains(library)), "the gateway depends on {library}");
     }
 }
 
 #[test]
-fn a_protocol_names_no_crate_behind_the_frontend() {
+fn a_protocol_names_no_crate_behind_the_gateway() {
     let folders = std::fs::read_dir(in_crates("server/src")).unwrap().map(|entry| entry.unwrap().path());
     let is_protocol = |path: &PathBuf| {
         path.is_dir()

@@ -44,7 +44,7 @@ impl Deadlines {
     }
 }
 
-/// A request that has been admitted. Only [`Frontend::serve`](crate::Frontend::serve) makes one, so nothing else can run an operation.
+/// A request that has been admitted. Only [`Gateway::serve`](crate::Gateway::serve) makes one, so nothing else can run an operation.
 #[derive(Clone)]
 pub struct RequestContext {
     /// The method's name, such as "KeyValue/Get".

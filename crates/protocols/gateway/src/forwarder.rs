@@ -1,4 +1,4 @@
-//! Streams that another node serves. The frontend decides what to forward, and the server's [`Forwarder`] knows the protocol.
+//! Streams that another node serves. The gateway decides what to forward, and the server's [`Forwarder`] knows the protocol.
 
 use std::time::Duration;
 

@@ -1,12 +1,12 @@
 //! What happens to every request, whichever protocol has brought it.
 //!
 //! ```text
-//! a protocol          Frontend::authenticate      Frontend::serve                         the operation
+//! a protocol          Gateway::authenticate      Gateway::serve                         the operation
 //! reads the head ───► who is it? ───► reads ────► admit ─► deadline ─► the method's ────► validate ─► authorize and audit
 //!                                     the body                         right              ─► route ─► charge ─► answer
 //! ```
 //!
-//! A protocol is a codec. It gets a [`Frontend`], whose fields are private, and can do nothing with it but [`Frontend::serve`] an
+//! A protocol is a codec. It gets a [`Gateway`], whose fields are private, and can do nothing with it but [`Gateway::serve`] an
 //! [`Operation`]. That takes an [`Authenticated`] caller, which only this crate can make. The tables in `operations/` list all operations,
 //! each with the right that it needs ([decision 62](../../../../docs/decisions/0062-every-request-passes-one-front.md)).
 //!
@@ -38,7 +38,7 @@ mod authorization;
 mod capacity;
 mod context;
 mod forwarder;
-mod frontend;
+mod gateway;
 mod library_tests;
 mod live;
 mod memory;
@@ -60,7 +60,7 @@ pub use cirrus_auth::baton::BatonKeys;
 pub use cirrus_control_plane::Routed;
 pub use context::{Deadlines, RequestHead};
 pub use forwarder::{BrokenStream, Forwarder, Opening, PeerMessages};
-pub use frontend::Frontend;
+pub use gateway::Gateway;
 pub use library_tests::TEST_WORKER_ARGUMENT;
 pub use memory::answers::{Answers, ConnectionAnswers, Origin};
 pub use memory::bodies::{ArrivingBody, Bodies, SMALL_BODY_BYTES};

@@ -46,7 +46,7 @@ impl<'s> Connection<'s> {
             tokio::task::consume_budget().await;
             let (line, value) = self.read().await?;
             let request = value.map(|value| request::parse(&line, value));
-            // The frontend checks and counts the commands that reach items.
+            // The gateway checks and counts the commands that reach items.
             if !matches!(request, Ok(Ok(Request::Get { .. } | Request::Item(..) | Request::Quit))) {
                 store.admit().await?;
             }
@@ -113,7 +113,7 @@ impl<'s> Connection<'s> {
                     if mode == ItemMode::Touch && matches!(style, Style::Meta { .. }) {
                         self.count_hit(&outcome);
                     }
-                    reply::of_item(mode, &style, &outcome, self.service.frontend.now_ms())
+                    reply::of_item(mode, &style, &outcome, self.service.gateway.now_ms())
                         .inspect(|reply| self.reply(reply));
                 }
                 (_, Err(failure)) => self.fail(&failure)?,
@@ -122,7 +122,7 @@ impl<'s> Connection<'s> {
                 Ok(()) => self.reply("OK"),
                 Err(failure) => self.fail(&failure)?,
             },
-            Request::Stats => self.reply(self.service.statistics.report(self.service.frontend.now_ms())),
+            Request::Stats => self.reply(self.service.statistics.report(self.service.gateway.now_ms())),
             Request::Version => self.reply(format!("VERSION {VERSION}")),
             Request::Verbosity => self.reply("OK"),
             Request::NoOperation => self.reply("MN"),

@@ -1,8 +1,8 @@
-//! memcached's text and meta protocols, as a codec on the frontend
+//! memcached's text and meta protocols, as a codec on the gateway
 //! ([decision 81](../../../../docs/decisions/0081-memcached-items-are-keys.md)).
 //!
 //! ```text
-//! socket: a line ─► request: what it asks ─► connection ─► store: the frontend, with retries ─► reply ─► socket
+//! socket: a line ─► request: what it asks ─► connection ─► store: the gateway, with retries ─► reply ─► socket
 //! ```
 //!
 //! Invariants:
@@ -10,7 +10,7 @@
 //! - The bytes of a value are never read as commands: if its length is in doubt, the connection is closed.
 //! - Beyond a small buffer, whatever a connection holds while it waits for its client counts towards a limit, and towards a share of it.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
-// The future of a connection contains those of the frontend.
+// The future of a connection contains those of the gateway.
 #![recursion_limit = "256"]
 
 mod connection;

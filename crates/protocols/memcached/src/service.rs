@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_gateway::{Frontend, Sessions};
+use cirrus_gateway::{Gateway, Sessions};
 use cirrus_limiter::Limiter;
 
 use crate::statistics::Statistics;
@@ -23,7 +23,7 @@ pub struct Settings {
 
 /// What a node's memcached connections share.
 pub struct Service {
-    pub(crate) frontend: Arc<Frontend>,
+    pub(crate) gateway: Arc<Gateway>,
     pub(crate) settings: Settings,
     pub(crate) buffers: Limiter,
     pub(crate) statistics: Statistics,
@@ -32,12 +32,12 @@ pub struct Service {
 
 impl Service {
     /// Creates the service.
-    pub fn new(frontend: Arc<Frontend>, settings: Settings) -> Arc<Service> {
+    pub fn new(gateway: Arc<Gateway>, settings: Settings) -> Arc<Service> {
         let buffers = Limiter::with_metric("KiB of memcached buffers", settings.buffer_bytes >> 10);
         Arc::new(Service {
-            sessions: Sessions::new(frontend.clone(), "memcached"),
-            statistics: Statistics::new(frontend.now_ms()),
-            frontend,
+            sessions: Sessions::new(gateway.clone(), "memcached"),
+            statistics: Statistics::new(gateway.now_ms()),
+            gateway,
             settings,
             buffers,
         })

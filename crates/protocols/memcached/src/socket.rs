@@ -92,7 +92,7 @@ impl<'s> Socket<'s> {
         if self.stream.buffer().len() < bytes + 2 {
             self.flush().await?;
         }
-        let (limit, timeout) = (self.service.frontend.limits().value_bytes, self.service.settings.transfer_timeout);
+        let (limit, timeout) = (self.service.gateway.limits().value_bytes, self.service.settings.transfer_timeout);
         let admitted = if bytes > limit {
             Err(Failure::too_large(Reason::ValueTooLarge, "value", bytes, limit))
         } else {

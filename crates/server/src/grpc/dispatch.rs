@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cirrus_gateway::trace::TraceParent;
-use cirrus_gateway::{Authenticated, Frontend, Peer, RequestHead};
+use cirrus_gateway::{Authenticated, Gateway, Peer, RequestHead};
 use cirrus_limiter::{Limiter, Tenant};
 use cirrus_proto::{CLUSTER_METADATA, FORWARDED_METADATA, Failure};
 use futures::FutureExt as _;
@@ -36,7 +36,7 @@ const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 /// All gRPC services.
 pub(crate) struct Dispatcher {
-    frontend: Arc<Frontend>,
+    gateway: Arc<Gateway>,
     open_streams: Limiter,
     transit: Arc<Transit>,
     methods: HashMap<String, Method>,
@@ -64,7 +64,7 @@ fn credentials<'r>(headers: &'r HeaderMap, info: &'r RequestInfo) -> HeaderCrede
 impl Dispatcher {
     /// `peers` has the service for other nodes.
     pub(crate) fn new(
-        frontend: &Arc<Frontend>,
+        gateway: &Arc<Gateway>,
         peers: Routes,
         transit: Arc<Transit>,
         health: HealthReporter,
@@ -76,7 +76,7 @@ impl Dispatcher {
             // Most released clients of the reflection service still use v1alpha.
             .add_service(reflection().build_v1alpha()?);
         Ok(Dispatcher {
-            frontend: frontend.clone(),
+            gateway: gateway.clone(),
             open_streams: Limiter::with_metric("health watches and reflection streams", OPEN_STREAMS_MAX),
             transit,
             methods: methods::all(),
@@ -114,7 +114,7 @@ impl Dispatcher {
                 let (dispatcher, (head, body)) = (self.clone(), request.into_parts());
                 Ok(Box::pin(async move {
                     let shown = credentials(&head.headers, &info);
-                    let client = dispatcher.frontend.authenticate(&shown, head.uri.path()).await?;
+                    let client = dispatcher.gateway.authenticate(&shown, head.uri.path()).await?;
                     claim_connection(&shown, &client);
                     dispatcher.dispatch(Some(client), info, Request::from_parts(head, body))?.await
                 }))
@@ -128,19 +128,19 @@ impl Dispatcher {
             ("cirrus.internal.v1.Node", "Greet" | "Join") => self.peer(shown, Peer::Candidate, path),
             ("cirrus.internal.v1.Node", _) => self.peer(shown, Peer::Member, path),
             ("grpc.health.v1.Health", _) => {
-                self.frontend.stranger(None::<&HeaderCredentials<'_>>, path).map(Sender::Client)
+                self.gateway.stranger(None::<&HeaderCredentials<'_>>, path).map(Sender::Client)
             }
             ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _)
-            | ("cirrus.v1.Security", "Enroll") => self.frontend.stranger(Some(shown), path).map(Sender::Client),
+            | ("cirrus.v1.Security", "Enroll") => self.gateway.stranger(Some(shown), path).map(Sender::Client),
             _ => {
-                let client = self.frontend.try_authenticate(shown, path)?;
+                let client = self.gateway.try_authenticate(shown, path)?;
                 Ok(client.inspect(|client| claim_connection(shown, client)).map_or(Sender::Unverified, Sender::Client))
             }
         }
     }
 
     fn peer(&self, shown: &HeaderCredentials<'_>, peer: Peer, path: &str) -> Result<Sender, Failure> {
-        self.frontend.authenticate_peer(shown, peer, path)?;
+        self.gateway.authenticate_peer(shown, peer, path)?;
         shown.1.inspect(|connection| connection.belongs_to(Tenant::NONE));
         Ok(Sender::Peer)
     }
@@ -148,7 +148,7 @@ impl Dispatcher {
     /// Passes an authenticated request to its method. Without a client, it comes from another node.
     fn dispatch(&self, client: Option<Authenticated>, info: RequestInfo, request: Request) -> Result<Pending, Status> {
         if let Some(meant) = request.headers().get(CLUSTER) {
-            self.frontend.check_cluster(meant.as_bytes())?;
+            self.gateway.check_cluster(meant.as_bytes())?;
         }
         let (method, client) = match (self.methods.get(request.uri().path()), client) {
             (Some(method), Some(client)) => (method, client),
@@ -163,9 +163,9 @@ impl Dispatcher {
             origin: info.origin(),
             trace: TraceParent::read(|name| headers.get(name)?.to_str().ok()),
         };
-        let body = RequestBody::new(request.into_body(), self.frontend.bodies().clone(), tenant, method.expected);
-        let (frontend, message_bytes_max) = (self.frontend.clone(), method.message_bytes_max);
-        Ok((method.serve)(Call { frontend, head, body: CallBody::Arriving(body), message_bytes_max }))
+        let body = RequestBody::new(request.into_body(), self.gateway.bodies().clone(), tenant, method.expected);
+        let (gateway, message_bytes_max) = (self.gateway.clone(), method.message_bytes_max);
+        Ok((method.serve)(Call { gateway, head, body: CallBody::Arriving(body), message_bytes_max }))
     }
 
     /// Passes a request to tonic's router, which also refuses unknown methods. Without a tenant, it comes from another node.
@@ -184,7 +184,7 @@ impl Dispatcher {
         let is_open_stream = path.starts_with("/grpc.") && !path.ends_with("/Check");
         let permit = is_open_stream.then(|| self.open_streams.try_acquire(Tenant::NONE)).transpose()?;
         request.extensions_mut().insert(info);
-        let (bodies, tenant) = (self.frontend.bodies().clone(), tenant.unwrap_or(Tenant::NONE));
+        let (bodies, tenant) = (self.gateway.bodies().clone(), tenant.unwrap_or(Tenant::NONE));
         let answer = self.others.clone().call(request.map(|body| RequestBody::new(body, bodies, tenant, expected)));
         Ok(Box::pin(answer.map(|Ok(answer)| {
             Ok(answer.map(|body| match permit {

@@ -1,12 +1,10 @@
-//! The methods of `cirrus.v1`. Each decodes its request, and passes it to the frontend, whose tables say what it needs and what it does.
+//! The methods of `cirrus.v1`. Each decodes its request, and passes it to the gateway, whose tables say what it needs and what it does.
 
 use std::future::ready;
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
-use cirrus_gateway::{
-    Authenticated, Frontend, Import, LARGE_REQUEST_BYTES, Messages, Operation, Pipeline, RequestHead,
-};
+use cirrus_gateway::{Authenticated, Gateway, Import, LARGE_REQUEST_BYTES, Messages, Operation, Pipeline, RequestHead};
 use cirrus_proto::codec::framing::OneMessage;
 use cirrus_proto::codec::{Shaped, decode_request};
 use cirrus_proto::{Failure, v1};
@@ -30,7 +28,7 @@ const SECURITY_MESSAGE_BYTES_MAX: usize = 256 * 1024;
 
 /// An authenticated request.
 pub(super) struct Call {
-    pub(super) frontend: Arc<Frontend>,
+    pub(super) gateway: Arc<Gateway>,
     pub(super) head: RequestHead,
     pub(super) body: CallBody,
     pub(super) message_bytes_max: usize,
@@ -110,9 +108,9 @@ where
         drop(call.body);
         let operation: O = match message.len() {
             ..LARGE_REQUEST_BYTES => decode_request(message)?,
-            _ => decode_large(&call.frontend, &mut call.head, message).await?,
+            _ => decode_large(&call.gateway, &mut call.head, message).await?,
         };
-        answer::message(call.frontend.serve(call.head, operation).await?)
+        answer::message(call.gateway.serve(call.head, operation).await?)
     })
 }
 
@@ -126,21 +124,21 @@ where
         drop(call.body);
         let operation: O = match message.len() {
             ..LARGE_REQUEST_BYTES => decode_request(message)?,
-            _ => decode_large(&call.frontend, &mut call.head, message).await?,
+            _ => decode_large(&call.gateway, &mut call.head, message).await?,
         };
-        answer::stream(call.frontend.serve(call.head, operation).await?)
+        answer::stream(call.gateway.serve(call.head, operation).await?)
     })
 }
 
 /// It is boxed, so that the futures of small requests stay small.
 fn decode_large<'a, M: Message + Default + Shaped + 'static>(
-    frontend: &'a Frontend,
+    gateway: &'a Gateway,
     head: &'a mut RequestHead,
     message: Bytes,
 ) -> BoxFuture<'a, Result<M, Status>> {
     Box::pin(async move {
         let began = Instant::now();
-        let request = frontend.parse_request(head, message.len(), move || decode_request(message)).await??;
+        let request = gateway.parse_request(head, message.len(), move || decode_request(message)).await??;
 
         // The client's time has been running meanwhile.
         head.timeout = head.timeout.map(|timeout| timeout.saturating_sub(began.elapsed()));
@@ -148,17 +146,17 @@ fn decode_large<'a, M: Message + Default + Shaped + 'static>(
     })
 }
 
-fn pipeline(Call { frontend, head, body, message_bytes_max }: Call) -> Pending {
+fn pipeline(Call { gateway, head, body, message_bytes_max }: Call) -> Pending {
     Box::pin(async move {
-        let requests = messages(&frontend, &head.client, body, message_bytes_max)?;
-        answer::stream(frontend.serve(head, Pipeline(requests)).await?)
+        let requests = messages(&gateway, &head.client, body, message_bytes_max)?;
+        answer::stream(gateway.serve(head, Pipeline(requests)).await?)
     })
 }
 
-fn import(Call { frontend, head, body, message_bytes_max }: Call) -> Pending {
+fn import(Call { gateway, head, body, message_bytes_max }: Call) -> Pending {
     Box::pin(async move {
-        let parts = messages(&frontend, &head.client, body, message_bytes_max)?;
-        answer::message(frontend.serve(head, Import(parts)).await?)
+        let parts = messages(&gateway, &head.client, body, message_bytes_max)?;
+        answer::message(gateway.serve(head, Import(parts)).await?)
     })
 }
 
@@ -176,21 +174,21 @@ async fn only_message(body: &mut CallBody, bytes_max: usize) -> Result<Bytes, St
 }
 
 fn messages<M: Message + Default + Shaped + 'static>(
-    frontend: &Arc<Frontend>,
+    gateway: &Arc<Gateway>,
     client: &Authenticated,
     body: CallBody,
     bytes_max: usize,
 ) -> Result<Messages<M>, Status> {
     let CallBody::Arriving(body) = body else { return Err(Status::unimplemented("a stream of requests needs HTTP/2")) };
-    let frontend = frontend.clone();
+    let gateway = gateway.clone();
     let client = client.clone();
     let decode = move |message: Bytes| {
         if message.len() < LARGE_REQUEST_BYTES {
             return Either::Left(ready(decode_request(message)));
         }
-        let frontend = frontend.clone();
+        let gateway = gateway.clone();
         let client = client.clone();
-        Either::Right(async move { frontend.parse_stream_message(&client, move || decode_request(message)).await? })
+        Either::Right(async move { gateway.parse_stream_message(&client, move || decode_request(message)).await? })
     };
 
     let broken = |status: Status| {

@@ -1,7 +1,7 @@
 //! gRPC: the services of `cirrus.v1`, reflection and health.
 //!
 //! ```text
-//! server ─► dispatch: who is it? ─► whole_messages: the body, by its deadline ─► methods ─► Frontend::serve ─► answer
+//! server ─► dispatch: who is it? ─► whole_messages: the body, by its deadline ─► methods ─► Gateway::serve ─► answer
 //! ```
 //!
 //! `web` brings the requests of browsers to the same methods, from the port for HTTP.

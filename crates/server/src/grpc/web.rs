@@ -22,7 +22,7 @@ use super::answer::Answer;
 use super::dispatch::check_encoding;
 use super::methods::{self, Call, CallBody, Method};
 use super::timeout;
-use crate::http::{Gateway, Received, Routes, UNBUFFERED};
+use crate::http::{Ingress, Received, Routes, UNBUFFERED};
 
 const BINARY: [&str; 2] = ["application/grpc-web+proto", "application/grpc-web"];
 /// The first byte of the frame with the trailers.
@@ -31,7 +31,7 @@ const TRAILERS: u8 = 0x80;
 pub(crate) const REASON_HEADER: &str = "cirrus-reason";
 
 pub(crate) struct Endpoint {
-    gateway: Arc<Gateway>,
+    ingress: Arc<Ingress>,
     methods: HashMap<String, Method>,
 }
 
@@ -39,8 +39,8 @@ pub(crate) fn routes() -> Routes<Arc<Endpoint>> {
     Routes::new().post("/cirrus.v1.{service}/{method}", serve)
 }
 
-pub(crate) fn router(gateway: Arc<Gateway>) -> Router {
-    routes().into_router().with_state(Arc::new(Endpoint { gateway, methods: methods::all() }))
+pub(crate) fn router(ingress: Arc<Ingress>) -> Router {
+    routes().into_router().with_state(Arc::new(Endpoint { ingress, methods: methods::all() }))
 }
 
 async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Response {
@@ -76,13 +76,13 @@ impl Endpoint {
         }
         check_encoding(request.headers())?;
         let (timeout, message_bytes_max) = (timeout::of(request.headers())?, method.message_bytes_max);
-        let Received { frontend, head, headers, body, .. } =
-            self.gateway.receive(request, |_| PREFIX_BYTES + message_bytes_max).await?;
+        let Received { gateway, head, headers, body, .. } =
+            self.ingress.receive(request, |_| PREFIX_BYTES + message_bytes_max).await?;
         if let Some(meant) = headers.get(CLUSTER_METADATA) {
-            frontend.check_cluster(meant.as_bytes())?;
+            gateway.check_cluster(meant.as_bytes())?;
         }
         let head = RequestHead { timeout, ..head };
-        (method.serve)(Call { frontend, head, body: CallBody::Whole(body), message_bytes_max }).await
+        (method.serve)(Call { gateway, head, body: CallBody::Whole(body), message_bytes_max }).await
     }
 }
 

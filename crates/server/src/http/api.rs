@@ -1,6 +1,6 @@
 //! The public API over HTTP: paths below `/v1`, for clients without gRPC.
 //!
-//! A handler translates the request into an operation of the frontend, and its outcome into an answer.
+//! A handler translates the request into an operation of the gateway, and its outcome into an answer.
 //!
 //! | path | handler |
 //! | --- | --- |
@@ -25,7 +25,7 @@ use cirrus_proto::v1::{StatusRequest, StatusScope};
 use cirrus_proto::{Failure, Reason};
 
 use super::bodies::{Statement, Write};
-use super::gateway::Gateway;
+use super::ingress::Ingress;
 use super::openapi::{self, Content, Operation, Parameter};
 use super::problem::Problem;
 use super::request::ApiRequest;
@@ -54,7 +54,7 @@ const SQL_RESULTS: &str =
 const LIVE_EVENTS: &str =
     "Each event's data is a whole result. An event named `failure` has a problem, and a result may follow it.";
 
-pub(crate) fn routes() -> Routes<Arc<Gateway>> {
+pub(crate) fn routes() -> Routes<Arc<Ingress>> {
     let routes = with_procedures(with_sql(with_keys(Routes::new())));
     routes
         .get_untagged("/v1/watch", events::watch)
@@ -76,7 +76,7 @@ pub(crate) fn routes() -> Routes<Arc<Gateway>> {
         .is(Operation::new("describe", "Returns this description").answer(200, Content::JSON, "OpenAPI 3.1.").open())
 }
 
-fn with_keys(routes: Routes<Arc<Gateway>>) -> Routes<Arc<Gateway>> {
+fn with_keys(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
     let (problem, failed) = CONDITION_FAILED;
     routes
         .get_untagged("/v1/keys", keys::list)
@@ -135,7 +135,7 @@ fn with_keys(routes: Routes<Arc<Gateway>>) -> Routes<Arc<Gateway>> {
             .answer(200, Content::JSON, "`value` is the sum, and `version` its version."))
 }
 
-fn with_sql(routes: Routes<Arc<Gateway>>) -> Routes<Arc<Gateway>> {
+fn with_sql(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
     let ((problem, failed), statements) = (CONDITION_FAILED, Content::one_or_list::<Statement>());
     routes
         .post("/v1/sql/{user}/{dbname}/execute", sql::execute)
@@ -161,7 +161,7 @@ fn with_sql(routes: Routes<Arc<Gateway>>) -> Routes<Arc<Gateway>> {
             .answer(412, problem, failed))
 }
 
-fn with_procedures(routes: Routes<Arc<Gateway>>) -> Routes<Arc<Gateway>> {
+fn with_procedures(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
     let arguments = Content::Json(|generator| generator.subschema_for::<Vec<serde_json::Value>>());
     routes
         .post("/v1/call/{procedure}", calls::call)
@@ -180,12 +180,12 @@ fn with_procedures(routes: Routes<Arc<Gateway>>) -> Routes<Arc<Gateway>> {
             .events(LIVE_EVENTS))
 }
 
-pub(crate) fn router(gateway: Arc<Gateway>) -> Router {
+pub(crate) fn router(ingress: Arc<Ingress>) -> Router {
     routes()
         .into_router()
         .route("/v1/{*path}", any(nothing))
         .method_not_allowed_fallback(wrong_method)
-        .with_state(gateway)
+        .with_state(ingress)
 }
 
 async fn status(request: ApiRequest) -> Result<impl IntoResponse, Problem> {

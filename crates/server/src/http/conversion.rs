@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_gateway::{Authenticated, Frontend};
+use cirrus_gateway::{Authenticated, Gateway};
 use cirrus_limiter::Permit;
 use cirrus_proto::Failure;
 
@@ -13,7 +13,7 @@ const JSON_FACTOR: usize = 6;
 /// Converts the answers for one client and one user's data.
 #[derive(Clone)]
 pub(super) struct Converter {
-    pub(super) frontend: Arc<Frontend>,
+    pub(super) gateway: Arc<Gateway>,
     pub(super) client: Authenticated,
     pub(super) user: Bytes,
 }
@@ -47,7 +47,7 @@ impl Converter {
         convert: impl FnOnce() -> String + Send + 'static,
     ) -> Result<Bytes, Failure> {
         let (text, _permit) =
-            self.frontend.convert_answer((&self.client, &self.user), JSON_FACTOR * bytes, convert).await?;
+            self.gateway.convert_answer((&self.client, &self.user), JSON_FACTOR * bytes, convert).await?;
         Ok(Bytes::from_owner(Counted { text, _permit }))
     }
 }

@@ -7,13 +7,13 @@ use axum::extract::{FromRequest, Request};
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use axum::response::{IntoResponse as _, Response};
-use cirrus_gateway::{Frontend, Operation, RequestHead};
+use cirrus_gateway::{Gateway, Operation, RequestHead};
 use cirrus_proto::Failure;
 use cirrus_proto::v1::RequestId;
 use serde_json::Value;
 
 use super::conversion::Converter;
-use super::gateway::{Gateway, Received, has_events};
+use super::ingress::{Ingress, Received, has_events};
 use super::parameters::{Parameters, segment};
 use super::problem::Problem;
 
@@ -27,20 +27,20 @@ pub(super) struct ApiRequest {
     pub(super) headers: HeaderMap,
     pub(super) parameters: Parameters,
     pub(super) body: Bytes,
-    pub(super) frontend: Arc<Frontend>,
+    pub(super) gateway: Arc<Gateway>,
     pub(super) head: RequestHead,
     pub(super) uri: Uri,
 }
 
-impl FromRequest<Arc<Gateway>> for ApiRequest {
+impl FromRequest<Arc<Ingress>> for ApiRequest {
     type Rejection = Problem;
 
-    async fn from_request(mut request: Request, gateway: &Arc<Gateway>) -> Result<ApiRequest, Problem> {
-        let bytes_max = |frontend: &Frontend| frontend.limits().value_bytes.max(frontend.limits().write_set_bytes);
+    async fn from_request(mut request: Request, ingress: &Arc<Ingress>) -> Result<ApiRequest, Problem> {
+        let bytes_max = |gateway: &Gateway| gateway.limits().value_bytes.max(gateway.limits().write_set_bytes);
         let parameters =
             Parameters::of(request.uri().query()).and_then(|parameters| take_token(parameters, &mut request));
-        let Received { frontend, head, headers, uri, body } = gateway.receive(request, bytes_max).await?;
-        Ok(ApiRequest { parameters: parameters?, headers, body, frontend, head, uri })
+        let Received { gateway, head, headers, uri, body } = ingress.receive(request, bytes_max).await?;
+        Ok(ApiRequest { parameters: parameters?, headers, body, gateway, head, uri })
     }
 }
 
@@ -61,7 +61,7 @@ fn take_token(mut parameters: Parameters, request: &mut Request) -> Result<Param
 impl ApiRequest {
     /// Runs an operation for the request's client.
     pub(super) async fn serve<O: Operation>(&self, operation: O) -> Result<O::Response, Failure> {
-        Ok(self.frontend.serve(self.head.clone(), operation).await?.value)
+        Ok(self.gateway.serve(self.head.clone(), operation).await?.value)
     }
 
     /// Returns the path's third segment, for example the key in `/v1/keys/{key}`.
@@ -77,7 +77,7 @@ impl ApiRequest {
     /// Returns what converts the answers with this user's data.
     pub(super) fn converter(&self, user: &[u8]) -> Converter {
         Converter {
-            frontend: self.frontend.clone(),
+            gateway: self.gateway.clone(),
             client: self.head.client.clone(),
             user: Bytes::copy_from_slice(user),
         }
@@ -89,7 +89,7 @@ impl ApiRequest {
         parse: fn(&[u8]) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let body = self.body.clone();
-        self.frontend.parse_request(&self.head, body.len(), move || parse(&body)).await?
+        self.gateway.parse_request(&self.head, body.len(), move || parse(&body)).await?
     }
 
     /// Returns an answer with one line of JSON.

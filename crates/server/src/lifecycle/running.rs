@@ -1,11 +1,11 @@
-//! Puts the frontend and the gRPC services on a started node, and serves until it has stopped. Real and simulated nodes share this.
+//! Puts the gateway and the gRPC services on a started node, and serves until it has stopped. Real and simulated nodes share this.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::jwt::Provider;
-use cirrus_gateway::{Deadlines, Frontend, Settings};
+use cirrus_gateway::{Deadlines, Gateway, Settings};
 use cirrus_node::ClusterNode;
 use cirrus_security_admin::AuditLog;
 use futures::Stream;
@@ -23,7 +23,7 @@ use crate::peers::{self, GrpcForwarder, Transit};
 
 /// A node that is ready to serve connections.
 pub(crate) struct Running {
-    pub(crate) frontend: Arc<Frontend>,
+    pub(crate) gateway: Arc<Gateway>,
     pub(crate) audit: Arc<AuditLog>,
     node: Arc<ClusterNode>,
     dispatcher: Dispatcher,
@@ -40,24 +40,24 @@ impl Running {
     ) -> Result<Running, ServeError> {
         let (directory, kept) = (config.data_dir.join("audit"), &config.audit);
         let audit = AuditLog::new(node.cluster(), node.evaluators(), &directory, kept.keep_ms, kept.keep_mib << 20);
-        let settings = frontend_settings(config);
+        let settings = gateway_settings(config);
         let forwarder = GrpcForwarder::new(
             node.replication(),
             node.router(),
             settings.exports.saturating_add(settings.query_streams),
         );
         let peer_service = peers::service(node, settings.deadlines);
-        let frontend =
-            Arc::new(Frontend::new(node, audit.clone(), Arc::new(forwarder), settings, stop.streams.subscribe()));
+        let gateway =
+            Arc::new(Gateway::new(node, audit.clone(), Arc::new(forwarder), settings, stop.streams.subscribe()));
         let dispatcher = Dispatcher::new(
-            &frontend,
+            &gateway,
             peer_service,
             Transit::new(node.replication(), node.cluster()),
             health,
             HttpHosts::of(config),
         )?;
         let streams_per_connection = config.limits.streams_per_connection;
-        Ok(Running { frontend, audit, node: node.clone(), dispatcher, streams_per_connection, stop })
+        Ok(Running { gateway, audit, node: node.clone(), dispatcher, streams_per_connection, stop })
     }
 
     /// Serves connections until `shutdown` completes or a restart is due, and then stops the node.
@@ -84,12 +84,12 @@ impl Running {
             () = shutdown => AfterStop::Exit,
             () = self.node.backstop().restart_due() => AfterStop::Restart,
         };
-        self.stop.run(after, &self.node, &self.frontend, serving).await;
+        self.stop.run(after, &self.node, &self.gateway, serving).await;
         after
     }
 }
 
-fn frontend_settings(config: &ServerConfig) -> Settings {
+fn gateway_settings(config: &ServerConfig) -> Settings {
     let (limits, sql) = (&config.limits, &config.sql);
     let JwtSection { issuer, audience, keys, name_claim, roles_claim, roles } = config.jwt.clone();
     Settings {

@@ -11,7 +11,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use cirrus_gateway::Frontend;
+use cirrus_gateway::Gateway;
 use cirrus_node::ClusterNode;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -66,7 +66,7 @@ impl Stop {
         &self,
         after: AfterStop,
         node: &ClusterNode,
-        frontend: &Frontend,
+        gateway: &Gateway,
         mut serving: Pin<&mut impl Future<Output = ()>>,
     ) {
         tracing::info!("stopping: handing leadership over");
@@ -84,12 +84,12 @@ impl Stop {
         let handed_over = Instant::now();
         self.streams.send_replace(true);
         self.listeners.send_replace(true);
-        let answered = answer_all(frontend, serving);
+        let answered = answer_all(gateway, serving);
         tokio::pin!(answered);
         if timeout(LEADERLESS_BOUND, &mut answered).await.is_err() {
             node.turn_away_leaderless().await;
             if timeout(DRAIN_BOUND, answered).await.is_err() {
-                tracing::warn!(left = frontend.under_way(), "requests were cut off");
+                tracing::warn!(left = gateway.under_way(), "requests were cut off");
             }
         }
         let drained = Instant::now();
@@ -98,7 +98,7 @@ impl Stop {
             tracing::warn!("the state was not flushed within {} s; the log has it all", FLUSH_BOUND.as_secs());
         }
         // Wait for requests over HTTP, whose listener stays open for probes.
-        if timeout(CLOSE_BOUND, none_under_way(frontend)).await.is_err() {
+        if timeout(CLOSE_BOUND, none_under_way(gateway)).await.is_err() {
             tracing::warn!("late requests were cut off");
         }
         tracing::info!(
@@ -111,8 +111,8 @@ impl Stop {
 }
 
 /// Waits until every request is answered. After that, the connections have [`CLOSE_BOUND`] to close.
-async fn answer_all(frontend: &Frontend, mut serving: Pin<&mut impl Future<Output = ()>>) {
-    let answered = none_under_way(frontend);
+async fn answer_all(gateway: &Gateway, mut serving: Pin<&mut impl Future<Output = ()>>) {
+    let answered = none_under_way(gateway);
     tokio::pin!(answered);
     tokio::select! {
         () = &mut serving => answered.await,
@@ -121,8 +121,8 @@ async fn answer_all(frontend: &Frontend, mut serving: Pin<&mut impl Future<Outpu
     }
 }
 
-async fn none_under_way(frontend: &Frontend) {
-    while frontend.under_way() > 0 {
+async fn none_under_way(gateway: &Gateway) {
+    while gateway.under_way() > 0 {
         tokio::time::sleep(DRAIN_LOOK_INTERVAL).await;
     }
 }

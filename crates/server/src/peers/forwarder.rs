@@ -1,4 +1,4 @@
-//! Opens streams on the leaders of shards, for the frontend.
+//! Opens streams on the leaders of shards, for the gateway.
 
 use std::sync::Arc;
 use std::time::Duration;

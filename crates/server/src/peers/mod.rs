@@ -1,4 +1,4 @@
-//! What the nodes of a cluster say to each other. The frontend has checked that the sender is a node. A forwarded command carries its
+//! What the nodes of a cluster say to each other. The gateway has checked that the sender is a node. A forwarded command carries its
 //! caller, and its shard decides again.
 
 mod forwarder;
@@ -7,7 +7,7 @@ mod transit;
 
 use std::sync::Arc;
 
-use cirrus_gateway::{Frontend, Peer};
+use cirrus_gateway::{Gateway, Peer};
 use cirrus_replication::Replication;
 use http::HeaderMap;
 use tokio::sync::mpsc;
@@ -21,11 +21,11 @@ use crate::listener::{HeaderCredentials, Opened};
 /// Serves links, the connections on which other nodes send Raft messages. Dropping the future closes them.
 pub(crate) async fn serve_links(
     replication: Arc<Replication>,
-    frontend: Arc<Frontend>,
+    gateway: Arc<Gateway>,
     mut accepted: mpsc::Receiver<Opened>,
 ) {
     let is_peer = |link: &Opened| {
-        frontend
+        gateway
             .authenticate_peer(
                 &HeaderCredentials(&HeaderMap::new(), Some(&link.state)),
                 Peer::MemberOrRemoved,

@@ -6,14 +6,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_gateway::{Frontend, RequestHead, SphivedbCall};
+use cirrus_gateway::{Gateway, RequestHead, SphivedbCall};
 use cirrus_limiter::Permit;
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::json_rpc::{Answer, Incoming};
 
 /// A parsed request.
 pub(super) struct Batch {
-    pub(super) frontend: Arc<Frontend>,
+    pub(super) gateway: Arc<Gateway>,
     pub(super) head: RequestHead,
     pub(super) incoming: Arc<Incoming>,
 }
@@ -31,8 +31,8 @@ impl AsRef<[u8]> for Body {
 }
 
 /// Returns the body of the answer. Fails if the node is too busy even for the first call.
-pub(super) async fn run(Batch { frontend, head, incoming }: Batch) -> Result<Bytes, Failure> {
-    let limit = frontend.sql_limits().reply_bytes;
+pub(super) async fn run(Batch { gateway, head, incoming }: Batch) -> Result<Bytes, Failure> {
+    let limit = gateway.sql_limits().reply_bytes;
     let (mut answers, mut permits, mut total_bytes, mut uncounted_bytes) = (Vec::new(), Vec::new(), 0, 0);
     for (nth, call) in incoming.calls().enumerate() {
         // A call that is refused at once never waits, and there may be thousands of them.
@@ -44,7 +44,7 @@ pub(super) async fn run(Batch { frontend, head, incoming }: Batch) -> Result<Byt
             answers.push(incoming.answer_call(nth, Err(Failure::new(Reason::SqlReplyTooLarge, text))));
             continue;
         }
-        let outcome = match frontend.serve(head.clone(), SphivedbCall(call.clone())).await {
+        let outcome = match gateway.serve(head.clone(), SphivedbCall(call.clone())).await {
             Err(failure) if nth == 0 && failure.reason == Reason::TooManyRequests => return Err(failure),
             outcome => outcome.map(|routed| routed.value),
         };
@@ -52,7 +52,7 @@ pub(super) async fn run(Batch { frontend, head, incoming }: Batch) -> Result<Byt
         (total_bytes, uncounted_bytes) = (total_bytes + bytes, uncounted_bytes + bytes);
         let calls = incoming.clone();
         let convert = move || calls.answer_call(nth, outcome);
-        match frontend.convert_answer((&head.client, &call.database().user), uncounted_bytes, convert).await {
+        match gateway.convert_answer((&head.client, &call.database().user), uncounted_bytes, convert).await {
             Ok((answer, permit)) => {
                 answers.push(answer);
                 uncounted_bytes = if permit.is_some() { 0 } else { uncounted_bytes };

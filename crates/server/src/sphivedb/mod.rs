@@ -24,13 +24,13 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_sql::json_rpc::Incoming;
 
 use self::batch::Batch;
-use crate::http::{Gateway, Received, Routes};
+use crate::http::{Ingress, Received, Routes};
 
-/// Counts the requests that are refused as a whole. The frontend counts each call under the same name.
+/// Counts the requests that are refused as a whole. The gateway counts each call under the same name.
 static REFUSED: MethodMetrics = MethodMetrics::new("sphivedb");
 
 pub(crate) struct Endpoint {
-    gateway: Arc<Gateway>,
+    ingress: Arc<Ingress>,
     body_bytes_max: usize,
 }
 
@@ -39,8 +39,8 @@ pub(crate) fn routes() -> Routes<Arc<Endpoint>> {
     Routes::new().post("/sphivedb", serve).post("/", serve)
 }
 
-pub(crate) fn router(gateway: Arc<Gateway>, body_bytes_max: usize) -> Router {
-    routes().into_router().fallback(serve).with_state(Arc::new(Endpoint { gateway, body_bytes_max }))
+pub(crate) fn router(ingress: Arc<Ingress>, body_bytes_max: usize) -> Router {
+    routes().into_router().fallback(serve).with_state(Arc::new(Endpoint { ingress, body_bytes_max }))
 }
 
 async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Response {
@@ -58,9 +58,9 @@ async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Respo
 }
 
 async fn receive(endpoint: &Endpoint, request: Request) -> Result<Batch, Failure> {
-    let Received { frontend, head, body, .. } = endpoint.gateway.receive(request, |_| endpoint.body_bytes_max).await?;
-    let incoming = frontend.parse_request(&head, body.len(), move || parse(&body)).await??;
-    Ok(Batch { frontend, head, incoming: Arc::new(incoming) })
+    let Received { gateway, head, body, .. } = endpoint.ingress.receive(request, |_| endpoint.body_bytes_max).await?;
+    let incoming = gateway.parse_request(&head, body.len(), move || parse(&body)).await??;
+    Ok(Batch { gateway, head, incoming: Arc::new(incoming) })
 }
 
 fn parse(body: &[u8]) -> Result<Incoming, Failure> {

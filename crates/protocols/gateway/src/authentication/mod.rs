@@ -45,7 +45,7 @@ pub trait Credentials: Sync {
     fn forwarded_caller(&self) -> Result<Option<Caller>, Failure>;
 }
 
-/// A client whose credentials were verified. Only the frontend makes one. Each operation checks again that they still count.
+/// A client whose credentials were verified. Only the gateway makes one. Each operation checks again that they still count.
 #[derive(Clone)]
 pub struct Authenticated {
     pub(crate) caller: Caller,

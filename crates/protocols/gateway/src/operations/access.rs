@@ -10,32 +10,32 @@ use tokio::sync::mpsc;
 
 use crate::authorization::Need;
 use crate::context::RequestContext;
-use crate::frontend::Frontend;
+use crate::gateway::Gateway;
 use crate::metering::charge_own_user;
 use crate::streams::messages_of;
 
 operations! {
     "Access/GetAccess": v1::GetAccessRequest => one v1::GetAccessResponse, Need::RightToLook(Action::Access),
-        |front, context, _| describe(front, context).await;
+        |gateway, context, _| describe(gateway, context).await;
     "Access/ChangeAccess": v1::ChangeAccessRequest => one v1::ChangeAccessResponse, Need::Right(Action::Access),
-        |front, context, request| {
+        |gateway, context, request| {
             let change = request.change.ok_or_else(|| Failure::invalid_field("change", "one must be set"))?;
-            front.node.security().access().change_access(&context.caller, change, context.deadline).await
+            gateway.node.security().access().change_access(&context.caller, change, context.deadline).await
         };
     "Access/CreateToken": v1::CreateTokenRequest => one v1::CreateTokenResponse, Need::Credentials,
-        |front, context, request| {
-            charge_own_user(front.node.evaluators(), context).await?;
-            sign(front, context, request).await
+        |gateway, context, request| {
+            charge_own_user(gateway.node.evaluators(), context).await?;
+            sign(gateway, context, request).await
         };
     "Access/TestAccess": v1::TestAccessRequest => one v1::TestAccessResponse, Need::Credentials,
-        |front, context, request| {
-            charge_own_user(front.node.evaluators(), context).await?;
-            explain(front, context, request).await
+        |gateway, context, request| {
+            charge_own_user(gateway.node.evaluators(), context).await?;
+            explain(gateway, context, request).await
         };
     "Access/FollowAudit": v1::FollowAuditRequest => stream v1::FollowAuditResponse, Need::LocalRight(Action::Audit),
-        |front, context, request| {
-            let (permit, (messages, stream)) = (front.capacity.audit_subscribers.try_acquire(context.tenant)?, mpsc::channel(1));
-            let (audit, stopping, caller) = (front.audit.clone(), front.stopping.clone(), context.caller.clone());
+        |gateway, context, request| {
+            let (permit, (messages, stream)) = (gateway.capacity.audit_subscribers.try_acquire(context.tenant)?, mpsc::channel(1));
+            let (audit, stopping, caller) = (gateway.audit.clone(), gateway.stopping.clone(), context.caller.clone());
             tokio::spawn(async move {
                 let outcome = stopping.or(audit.follow(&caller, request, &messages)).await;
                 drop(permit);
@@ -47,12 +47,12 @@ operations! {
             Ok(messages_of(stream))
         };
     "Access/GetUsage": v1::GetUsageRequest => one v1::GetUsageResponse, Need::RightToLook(Action::Cluster),
-        |front, context, request| front.node.security().usage().get_usage(request, context.deadline).await;
+        |gateway, context, request| gateway.node.security().usage().get_usage(request, context.deadline).await;
 }
 
-async fn describe(front: &Frontend, context: &RequestContext) -> Result<v1::GetAccessResponse, Failure> {
-    front.node.security().records().learn_rights(context.deadline).await?;
-    let policy = front.authorizer.rights().policy();
+async fn describe(gateway: &Gateway, context: &RequestContext) -> Result<v1::GetAccessResponse, Failure> {
+    gateway.node.security().records().learn_rights(context.deadline).await?;
+    let policy = gateway.authorizer.rights().policy();
     let accounts = policy.stored().accounts.iter().map(|(name, account)| Account {
         name: name.clone(),
         roles: account.roles.clone(),
@@ -68,8 +68,13 @@ async fn describe(front: &Frontend, context: &RequestContext) -> Result<v1::GetA
 }
 
 /// Returns another account as a caller, if the caller may act for it.
-async fn impersonate(front: &Frontend, context: &RequestContext, name: &str, purpose: &str) -> Result<Caller, Failure> {
-    let authorizer = &front.authorizer;
+async fn impersonate(
+    gateway: &Gateway,
+    context: &RequestContext,
+    name: &str,
+    purpose: &str,
+) -> Result<Caller, Failure> {
+    let authorizer = &gateway.authorizer;
     authorizer
         .check_with_latest(&context.caller, Action::Access, Resource::Request(&format!("{purpose} for {name}")))
         .await?;
@@ -78,14 +83,14 @@ async fn impersonate(front: &Frontend, context: &RequestContext, name: &str, pur
 }
 
 async fn sign(
-    front: &Frontend,
+    gateway: &Gateway,
     context: &RequestContext,
     request: v1::CreateTokenRequest,
 ) -> Result<v1::CreateTokenResponse, Failure> {
-    let (node, policy) = (&front.node, front.authorizer.rights().policy());
+    let (node, policy) = (&gateway.node, gateway.authorizer.rights().policy());
     let mut parent = match request.account.as_str() {
         "" => context.caller.clone(),
-        name => impersonate(front, context, name, "a token").await?,
+        name => impersonate(gateway, context, name, "a token").await?,
     };
     // A certificate from another authority has no epoch, but its tokens must be revocable with the account.
     if parent.epoch == 0 && parent.kind() == cirrus_proto::internal::v1::CallerKind::Account {
@@ -94,7 +99,7 @@ async fn sign(
     let id = rand::random::<u64>().max(1);
     let caller = token::derive(&parent, &request, id, node.cluster().now_ms())?;
     if let Some(role) =
-        request.only_roles.iter().find(|role| !front.authorizer.rights().policy().roles_of(&parent).contains(role))
+        request.only_roles.iter().find(|role| !gateway.authorizer.rights().policy().roles_of(&parent).contains(role))
     {
         return Err(Failure::invalid_field(
             "only_roles",
@@ -108,25 +113,25 @@ async fn sign(
         format!(" for user {}", caller.only_user.escape_ascii())
     };
     let made = format!("token {id:016x} of {}{user}", caller.label());
-    front.authorizer.note(AuditLevel::Writes, &context.caller, "create", Resource::Request(&made));
+    gateway.authorizer.note(AuditLevel::Writes, &context.caller, "create", Resource::Request(&made));
     Ok(v1::CreateTokenResponse { token, id, expires_at_ms: caller.expires_at_ms })
 }
 
 async fn explain(
-    front: &Frontend,
+    gateway: &Gateway,
     context: &RequestContext,
     request: v1::TestAccessRequest,
 ) -> Result<v1::TestAccessResponse, Failure> {
     let subject = match &request.subject {
         None => context.caller.clone(),
-        Some(Subject::Token(text)) => front.authenticator.verify_token(text.trim())?,
-        Some(Subject::Account(name)) => impersonate(front, context, name, "a test").await?,
+        Some(Subject::Token(text)) => gateway.authenticator.verify_token(text.trim())?,
+        Some(Subject::Account(name)) => impersonate(gateway, context, name, "a test").await?,
     };
-    let policy = front.authorizer.rights().policy();
-    let (allowed, rule) = match policy.check_caller(&subject, || front.node.cluster().now_ms()) {
+    let policy = gateway.authorizer.rights().policy();
+    let (allowed, rule) = match policy.check_caller(&subject, || gateway.node.cluster().now_ms()) {
         Err(failure) => (false, failure.message),
         Ok(()) if request.action.is_empty() => (true, String::new()),
-        Ok(()) => decide(front, &policy, &subject, &request)?,
+        Ok(()) => decide(gateway, &policy, &subject, &request)?,
     };
     Ok(v1::TestAccessResponse {
         caller: subject.label(),
@@ -142,7 +147,7 @@ async fn explain(
 }
 
 fn decide(
-    front: &Frontend,
+    gateway: &Gateway,
     policy: &Policy,
     subject: &Caller,
     request: &v1::TestAccessRequest,
@@ -159,7 +164,7 @@ fn decide(
             let call =
                 CallRequest { procedure: request.procedure.clone(), key: request.key.clone(), ..Default::default() };
             cirrus_proto::name::ProcedureName::parse(&call.procedure)?;
-            let read_only = front.node.evaluators().is_read_only(&call);
+            let read_only = gateway.node.evaluators().is_read_only(&call);
             Resource::Call { procedure: &request.procedure, key: &request.key, read_only }
         }
         _ => Resource::Key(&request.key),

@@ -17,18 +17,18 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 operations! {
     "Backups/CreateBackup": v1::CreateBackupRequest => one v1::CreateBackupResponse, Need::Right(Action::Backup),
-        |front, context, request| front.node.backups().create_backup(request, context.deadline).await;
+        |gateway, context, request| gateway.node.backups().create_backup(request, context.deadline).await;
     "Backups/GetBackupStatus": v1::GetBackupStatusRequest => one v1::GetBackupStatusResponse, Need::RightToLook(Action::Backup),
-        |front, context, request| front.node.backups().get_backup_status(request, context.deadline).await;
+        |gateway, context, request| gateway.node.backups().get_backup_status(request, context.deadline).await;
     "Backups/ScheduleBackups": v1::ScheduleBackupsRequest => one v1::ScheduleBackupsResponse, Need::Right(Action::Backup),
-        |front, context, request| front.node.backups().schedule_backups(request, context.deadline).await;
+        |gateway, context, request| gateway.node.backups().schedule_backups(request, context.deadline).await;
     "Backups/StopBackups": v1::StopBackupsRequest => one v1::StopBackupsResponse, Need::Right(Action::Backup),
-        |front, context, request| front.node.backups().stop_backups(request, context.deadline).await;
+        |gateway, context, request| gateway.node.backups().stop_backups(request, context.deadline).await;
     "Backups/Restore": v1::RestoreRequest => stream v1::RestoreResponse, Need::Right(Action::Backup),
-        |front, context, request| {
-            front.node.cluster().check_speaks_for_cluster()?;
-            let permit = front.capacity.restores.try_acquire(context.tenant)?;
-            Ok(start_restore(front.node.cluster_restore().clone(), front.stopping.clone(), permit, request))
+        |gateway, context, request| {
+            gateway.node.cluster().check_speaks_for_cluster()?;
+            let permit = gateway.capacity.restores.try_acquire(context.tenant)?;
+            Ok(start_restore(gateway.node.cluster_restore().clone(), gateway.stopping.clone(), permit, request))
         };
 }
 

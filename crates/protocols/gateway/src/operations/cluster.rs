@@ -9,69 +9,69 @@ use crate::streams::verification;
 
 operations! {
     "Cluster/Status": v1::StatusRequest => one v1::StatusResponse, Need::Identity,
-        |front, context, request| {
-            front.node.cluster().check_speaks_for_cluster()?;
+        |gateway, context, request| {
+            gateway.node.cluster().check_speaks_for_cluster()?;
             // Clients need the plain status to route their requests, so that is free. Details count for a token's user.
             if request.scope() != v1::StatusScope::Unspecified && context.tenant.user_id() != 0 {
-                charge_own_user(front.node.evaluators(), context).await?;
+                charge_own_user(gateway.node.evaluators(), context).await?;
             }
-            let mut status = front.node.surveyor().status_in(request.scope()).await;
+            let mut status = gateway.node.surveyor().status_in(request.scope()).await;
             // As for usage, only those who look after the cluster learn the names of other users.
             let names_users = status.shards.iter().any(|shard| !shard.hot_users.is_empty());
-            if names_users && !front.authorizer.allows(&context.caller, Action::Cluster, context.method) {
+            if names_users && !gateway.authorizer.allows(&context.caller, Action::Cluster, context.method) {
                 status.shards.iter_mut().for_each(|shard| shard.hot_users.clear());
             }
             if request.scope() == v1::StatusScope::Cluster {
-                let incidents = front.node.backstop().warnings();
-                if !incidents.is_empty() && front.authorizer.allows(&context.caller, Action::Cluster, context.method) {
+                let incidents = gateway.node.backstop().warnings();
+                if !incidents.is_empty() && gateway.authorizer.allows(&context.caller, Action::Cluster, context.method) {
                     status.warnings.extend(incidents);
                 }
             }
             Ok(status)
         };
     "Cluster/GetMetrics": v1::GetMetricsRequest => one v1::GetMetricsResponse, Need::Credentials,
-        |front, context, request| {
+        |gateway, context, request| {
             let action = if request.library.is_empty() { Action::Cluster } else { Action::Upload };
-            front.authorizer.check_method(&context.caller, context.method, Need::LocalRightToLook(action)).await?;
-            let _permit = front.capacity.metrics.try_acquire(context.tenant)?;
-            front.recent_metrics.get(request).await
+            gateway.authorizer.check_method(&context.caller, context.method, Need::LocalRightToLook(action)).await?;
+            let _permit = gateway.capacity.metrics.try_acquire(context.tenant)?;
+            gateway.recent_metrics.get(request).await
         };
     "Cluster/Verify": v1::VerifyRequest => stream v1::VerifyResponse, Need::Right(Action::Cluster),
-        |front, context, request| {
-            front.node.cluster().check_speaks_for_cluster()?;
-            let plan = verification::Plan::of(request, front.node.router().shard_map()?.shard_count())?;
-            Ok(verification::start(front.node.verifier(), &front.stopping, front.capacity.verifications.try_acquire(context.tenant)?, plan))
+        |gateway, context, request| {
+            gateway.node.cluster().check_speaks_for_cluster()?;
+            let plan = verification::Plan::of(request, gateway.node.router().shard_map()?.shard_count())?;
+            Ok(verification::start(gateway.node.verifier(), &gateway.stopping, gateway.capacity.verifications.try_acquire(context.tenant)?, plan))
         };
     "Cluster/InitCluster": v1::InitClusterRequest => one v1::InitClusterResponse, Need::RightOrFirstAdministrator(Action::Cluster),
-        |front, _context, request| front.node.membership().init_cluster(request).await;
+        |gateway, _context, request| gateway.node.membership().init_cluster(request).await;
     "Cluster/AddNode": v1::AddNodeRequest => one v1::AddNodeResponse, Need::Right(Action::Cluster),
-        |front, context, request| front.node.placement().add_node(request, context.deadline).await;
+        |gateway, context, request| gateway.node.placement().add_node(request, context.deadline).await;
     "Cluster/DrainNode": v1::DrainNodeRequest => one v1::DrainNodeResponse, Need::Right(Action::Cluster),
-        |front, context, request| front.node.placement().drain_node(request, context.deadline).await;
+        |gateway, context, request| gateway.node.placement().drain_node(request, context.deadline).await;
     "Cluster/RemoveNode": v1::RemoveNodeRequest => one v1::RemoveNodeResponse, Need::Right(Action::Cluster),
-        |front, context, request| front.node.placement().remove_node(request, context.deadline).await;
+        |gateway, context, request| gateway.node.placement().remove_node(request, context.deadline).await;
     "Cluster/SplitShards": v1::SplitShardsRequest => one v1::SplitShardsResponse, Need::Right(Action::Cluster),
-        |front, context, request| front.node.placement().split_shards(request, context.deadline).await;
+        |gateway, context, request| gateway.node.placement().split_shards(request, context.deadline).await;
     "Cluster/GetPlan": v1::GetPlanRequest => one v1::GetPlanResponse, Need::RightToLook(Action::Cluster),
-        |front, context, request| front.node.placement().get_plan(request, context.deadline).await;
+        |gateway, context, request| gateway.node.placement().get_plan(request, context.deadline).await;
     "Cluster/PauseMoves": v1::PauseMovesRequest => one v1::PauseMovesResponse, Need::Right(Action::Cluster),
-        |front, context, request| front.node.placement().pause_moves(request, context.deadline).await;
+        |gateway, context, request| gateway.node.placement().pause_moves(request, context.deadline).await;
     "Cluster/ListEvents": v1::ListEventsRequest => one v1::ListEventsResponse, Need::RightToLook(Action::Cluster),
-        |front, context, request| front.node.placement().list_events(request, context.deadline).await;
+        |gateway, context, request| gateway.node.placement().list_events(request, context.deadline).await;
     "Cluster/GetSettings": v1::GetSettingsRequest => one v1::GetSettingsResponse, Need::RightToLook(Action::Cluster),
-        |front, context, request| front.node.placement().get_settings(request, context.deadline).await;
+        |gateway, context, request| gateway.node.placement().get_settings(request, context.deadline).await;
     "Cluster/ChangeSettings": v1::ChangeSettingsRequest => one v1::ChangeSettingsResponse, Need::Right(Action::Cluster),
-        |front, context, request| front.node.placement().change_settings(request, context.deadline).await;
+        |gateway, context, request| gateway.node.placement().change_settings(request, context.deadline).await;
     "Cluster/FinalizeUpgrade": v1::FinalizeUpgradeRequest => one v1::FinalizeUpgradeResponse, Need::RightOrFirstAdministrator(Action::Cluster),
-        |front, context, request| front.node.placement().finalize_upgrade(request, context.deadline).await;
+        |gateway, context, request| gateway.node.placement().finalize_upgrade(request, context.deadline).await;
     "Cluster/LiftQuarantine": v1::LiftQuarantineRequest => one v1::LiftQuarantineResponse, Need::Right(Action::Cluster),
-        |front, _context, request| front.node.backstop().lift(request).await;
+        |gateway, _context, request| gateway.node.backstop().lift(request).await;
     "Cluster/Recover": v1::RecoverRequest => one v1::RecoverResponse, Need::LocalRight(Action::Cluster),
-        |front, context, request| {
+        |gateway, context, request| {
             let has_consent = request.accept_data_loss;
-            let mut response = front.node.recovery().recover(request, context.deadline).await?;
+            let mut response = gateway.node.recovery().recover(request, context.deadline).await?;
             if has_consent && (response.was_interrupted || !response.shards.is_empty()) {
-                response.torn = Some(front.node.torn_search().find(&response, context.deadline).await);
+                response.torn = Some(gateway.node.torn_search().find(&response, context.deadline).await);
             }
             Ok(response)
         };

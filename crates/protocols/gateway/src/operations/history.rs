@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 use crate::authorization::Need;
 use crate::context::RequestContext;
-use crate::frontend::Frontend;
+use crate::gateway::Gateway;
 use crate::metering::Meter;
 use crate::streams::{Messages, Stopping, messages_of};
 
@@ -26,47 +26,47 @@ const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(1);
 
 operations! {
     "History/Get": v1::HistoryGetRequest => one v1::HistoryGetResponse, Need::Data,
-        |front, context, request| {
-            let (meter, _held) = begin_read(front, context, Resource::Key(&request.key)).await?;
-            let answer = front.stopping.or(meter.measure_future(front.node.past().get_past(request))).await?;
+        |gateway, context, request| {
+            let (meter, _held) = begin_read(gateway, context, Resource::Key(&request.key)).await?;
+            let answer = gateway.stopping.or(meter.measure_future(gateway.node.past().get_past(request))).await?;
             meter.charge_answer(answer.encoded_len());
             Ok(answer)
         };
     "History/Query": v1::HistoryQueryRequest => one v1::HistoryQueryResponse, Need::Data,
-        |front, context, request| {
-            let (meter, held) = begin_read(front, context, needs::database(request.database.as_ref())?).await?;
-            let query = front.stopping.or(meter.measure_future(front.node.past().prepare_query(request))).await?;
+        |gateway, context, request| {
+            let (meter, held) = begin_read(gateway, context, needs::database(request.database.as_ref())?).await?;
+            let query = gateway.stopping.or(meter.measure_future(gateway.node.past().prepare_query(request))).await?;
             let run = move || {
                 // The thread keeps the permit, even if the client leaves.
                 let _held = held;
                 meter.run_sql(query).inspect(|answer| meter.charge_answer(answer.encoded_len()))
             };
-            front.stopping.or(async { threads::spawn_blocking(run).await.map_err(Failure::internal)? }).await
+            gateway.stopping.or(async { threads::spawn_blocking(run).await.map_err(Failure::internal)? }).await
         };
     "History/RestoreUsers": v1::RestoreUsersRequest => stream v1::RestoreUsersResponse, Need::Right(Action::Backup),
-        |front, context, request| {
-            front.node.cluster().check_speaks_for_cluster()?;
-            let permit = front.capacity.past.try_acquire(context.tenant)?;
-            Ok(start_restore(front.node.user_restore().clone(), front.stopping.clone(), permit, request))
+        |gateway, context, request| {
+            gateway.node.cluster().check_speaks_for_cluster()?;
+            let permit = gateway.capacity.past.try_acquire(context.tenant)?;
+            Ok(start_restore(gateway.node.user_restore().clone(), gateway.stopping.clone(), permit, request))
         };
 }
 
 /// Authorizes a read of the past, and counts it like a read of the present.
 async fn begin_read(
-    front: &Frontend,
+    gateway: &Gateway,
     context: &RequestContext,
     resource: Resource<'_>,
 ) -> Result<(Meter, (Running, Permit)), Failure> {
-    front.authorizer.check_with_latest(&context.caller, Action::Read, resource).await?;
+    gateway.authorizer.check_with_latest(&context.caller, Action::Read, resource).await?;
     // A database's past is only read with SQL.
     if matches!(resource, Resource::Database(..)) {
-        front.authorizer.rights().check(&context.caller, |check| check(Action::Sql, resource))?;
+        gateway.authorizer.rights().check(&context.caller, |check| check(Action::Sql, resource))?;
     }
-    front.node.cluster().check_speaks_for_cluster()?;
-    let meter = Meter::new(front.node.evaluators(), &context.caller, resource.user().unwrap_or_default());
+    gateway.node.cluster().check_speaks_for_cluster()?;
+    let meter = Meter::new(gateway.node.evaluators(), &context.caller, resource.user().unwrap_or_default());
     // A user who waits for its debt to be paid holds none of the few permits meanwhile.
     let running = meter.enter(context.deadline).await?;
-    Ok((meter, (running, front.capacity.past.try_acquire(context.tenant)?)))
+    Ok((meter, (running, gateway.capacity.past.try_acquire(context.tenant)?)))
 }
 
 fn start_restore(

@@ -12,46 +12,46 @@ pub struct Pipeline(pub Messages<v1::PipelineRequest>);
 
 operations! {
     "KeyValue/Get": v1::GetRequest => routed v1::GetResponse, Need::Data,
-        |front, context, request| {
-            let (shard_id, consistency) = (front.shards.validate_get(&request)?, request.consistency);
-            answer_of!(query_result::Kind::Get, front.shards.query(context, shard_id, query::Kind::Get(request), consistency).await?)
+        |gateway, context, request| {
+            let (shard_id, consistency) = (gateway.shards.validate_get(&request)?, request.consistency);
+            answer_of!(query_result::Kind::Get, gateway.shards.query(context, shard_id, query::Kind::Get(request), consistency).await?)
         };
     "KeyValue/Put": v1::PutRequest => routed v1::PutResponse, Need::Data,
-        |front, context, request| answer_of!(reply::Kind::Put, front.shards.command(context, Kind::Put(request)).await?);
+        |gateway, context, request| answer_of!(reply::Kind::Put, gateway.shards.command(context, Kind::Put(request)).await?);
     "KeyValue/Delete": v1::DeleteRequest => routed v1::DeleteResponse, Need::Data,
-        |front, context, request| answer_of!(reply::Kind::Delete, front.shards.command(context, Kind::Delete(request)).await?);
+        |gateway, context, request| answer_of!(reply::Kind::Delete, gateway.shards.command(context, Kind::Delete(request)).await?);
     "KeyValue/Increment": v1::IncrementRequest => routed v1::IncrementResponse, Need::Data,
-        |front, context, request| answer_of!(reply::Kind::Increment, front.shards.command(context, Kind::Increment(request)).await?);
+        |gateway, context, request| answer_of!(reply::Kind::Increment, gateway.shards.command(context, Kind::Increment(request)).await?);
     "KeyValue/Batch": v1::BatchRequest => routed v1::BatchResponse, Need::Data,
-        |front, context, request| answer_of!(reply::Kind::Batch, front.shards.command(context, Kind::Batch(request)).await?);
+        |gateway, context, request| answer_of!(reply::Kind::Batch, gateway.shards.command(context, Kind::Batch(request)).await?);
     "KeyValue/Transact": v1::TransactRequest => routed v1::TransactResponse, Need::Data,
-        |front, context, request| answer_of!(reply::Kind::Transact, front.shards.command(context, Kind::Transact(request)).await?);
+        |gateway, context, request| answer_of!(reply::Kind::Transact, gateway.shards.command(context, Kind::Transact(request)).await?);
     "memcached": ChangeItem => routed ItemOutcome, Need::Data,
-        |front, context, request| {
-            front.node.cluster().check_feature_level(feature_level::TRANSACTIONS)?;
-            answer_of!(reply::Kind::Item, front.shards.command(context, Kind::ChangeItem(Box::new(request))).await?)
+        |gateway, context, request| {
+            gateway.node.cluster().check_feature_level(feature_level::TRANSACTIONS)?;
+            answer_of!(reply::Kind::Item, gateway.shards.command(context, Kind::ChangeItem(Box::new(request))).await?)
         };
     "Redis/Execute": v1::RedisExecuteRequest => routed v1::RedisExecuteResponse, Need::Data,
-        |front, context, request| {
-            front.node.cluster().check_feature_level(feature_level::TRANSACTIONS)?;
-            answer_of!(reply::Kind::Redis, front.shards.command(context, Kind::Redis(request)).await?)
+        |gateway, context, request| {
+            gateway.node.cluster().check_feature_level(feature_level::TRANSACTIONS)?;
+            answer_of!(reply::Kind::Redis, gateway.shards.command(context, Kind::Redis(request)).await?)
         };
     "KeyValue/Scan": v1::ScanRequest => finite v1::ScanResponse, Need::Data,
-        |front, context, request| {
-            let permit = front.capacity.scans.try_acquire(context.tenant)?;
+        |gateway, context, request| {
+            let permit = gateway.capacity.scans.try_acquire(context.tenant)?;
             let metrics = &<v1::ScanRequest as super::Operation>::method().metrics;
-            front.scans.start(context, permit, metrics, request)
+            gateway.scans.start(context, permit, metrics, request)
         };
     "KeyValue/Watch": v1::WatchRequest => stream v1::WatchResponse, Need::Data,
-        |front, context, request| {
-            let permit = front.capacity.watchers.try_acquire(context.tenant)?;
-            front.watchers.watch(context, permit, request).await
+        |gateway, context, request| {
+            let permit = gateway.capacity.watchers.try_acquire(context.tenant)?;
+            gateway.watchers.watch(context, permit, request).await
         };
     "KeyValue/Pipeline": Pipeline => stream v1::PipelineResponse, Need::Data,
-        |front, context, Pipeline(requests)| {
-            front.node.cluster().check_speaks_for_cluster()?;
-            front.pipelines.open(context, front.capacity.pipelines.try_acquire(context.tenant)?, requests)
+        |gateway, context, Pipeline(requests)| {
+            gateway.node.cluster().check_speaks_for_cluster()?;
+            gateway.pipelines.open(context, gateway.capacity.pipelines.try_acquire(context.tenant)?, requests)
         };
     "Changes/Follow": v1::FollowRequest => stream v1::FollowResponse, Need::Data,
-        |front, context, request| front.watchers.follow(context, front.capacity.watchers.try_acquire(context.tenant)?, request, true).await;
+        |gateway, context, request| gateway.watchers.follow(context, gateway.capacity.watchers.try_acquire(context.tenant)?, request, true).await;
 }

@@ -6,5 +6,5 @@ use crate::authorization::Need;
 
 operations! {
     "Live/Subscribe": v1::SubscribeRequest => stream v1::SubscribeResponse, Need::Data,
-        |front, context, request| front.live_queries.subscribe(context, request).await;
+        |gateway, context, request| gateway.live_queries.subscribe(context, request).await;
 }

@@ -1,7 +1,7 @@
 //! Everything that a client can ask for. Each file has a table with one row for each operation:
 //!
 //! ```text
-//! "Service/Method": Request => shape Response, what it needs, |frontend, context, request| what runs it;
+//! "Service/Method": Request => shape Response, what it needs, |gateway, context, request| what runs it;
 //! ```
 //!
 //! | shape | what runs the operation returns |
@@ -16,10 +16,10 @@ use cirrus_proto::Failure;
 
 use crate::authorization::Need;
 use crate::context::RequestContext;
-use crate::frontend::Frontend;
+use crate::gateway::Gateway;
 use crate::observation::MethodMetrics;
 
-/// A request that [`Frontend::serve`] can serve: those of `cirrus.v1`, [`Pipeline`](crate::Pipeline), [`Import`](crate::Import) and
+/// A request that [`Gateway::serve`] can serve: those of `cirrus.v1`, [`Pipeline`](crate::Pipeline), [`Import`](crate::Import) and
 /// [`SphivedbCall`](crate::SphivedbCall). No other crate can implement or run one, since it cannot name the types that this takes.
 pub trait Operation: Send + Sized {
     /// The answer: a message, or [`Messages`](crate::Messages).
@@ -42,7 +42,7 @@ pub trait Operation: Send + Sized {
     #[doc(hidden)]
     fn run<'a>(
         self,
-        frontend: &'a Frontend,
+        gateway: &'a Gateway,
         context: &'a RequestContext,
     ) -> impl Future<Output = Result<Routed<Self::Response>, Failure>> + Send;
 }
@@ -54,7 +54,7 @@ pub struct Method {
 }
 
 macro_rules! operations {
-    ($($name:literal: $request:ty => $shape:ident $response:ty, $need:expr, |$frontend:pat_param, $context:pat_param, $message:pat_param| $run:expr;)*) => {
+    ($($name:literal: $request:ty => $shape:ident $response:ty, $need:expr, |$gateway:pat_param, $context:pat_param, $message:pat_param| $run:expr;)*) => {
         pub(super) const METHODS: &[fn() -> &'static super::Method] = &[$(<$request as super::Operation>::method),*];
 
         $(impl super::Operation for $request {
@@ -69,7 +69,7 @@ macro_rules! operations {
 
             fn run<'a>(
                 self,
-                $frontend: &'a crate::frontend::Frontend,
+                $gateway: &'a crate::gateway::Gateway,
                 $context: &'a crate::context::RequestContext,
             ) -> impl Future<Output = Result<cirrus_control_plane::Routed<Self::Response>, cirrus_proto::Failure>> + Send {
                 let $message = self;

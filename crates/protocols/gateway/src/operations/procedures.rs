@@ -20,59 +20,59 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 operations! {
     "Procedures/UploadLibrary": v1::UploadLibraryRequest => one v1::UploadLibraryResponse, Need::Right(Action::Upload),
-        |front, context, request| front.node.definitions().upload_library(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().upload_library(request, context.deadline).await;
     "Procedures/LintLibrary": v1::LintLibraryRequest => one v1::LintLibraryResponse, Need::RightToLook(Action::Upload),
-        |front, context, request| front.node.definitions().lint_library(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().lint_library(request, context.deadline).await;
     "Procedures/TestLibrary": v1::TestLibraryRequest => one v1::TestLibraryResponse, Need::Right(Action::Upload),
-        |front, context, request| {
-            let _permit = front.capacity.library_tests.try_acquire(context.tenant)?;
-            front.stopping.or(library_tests::run(front.node.definitions(), front.limits(), request, context.deadline)).await
+        |gateway, context, request| {
+            let _permit = gateway.capacity.library_tests.try_acquire(context.tenant)?;
+            gateway.stopping.or(library_tests::run(gateway.node.definitions(), gateway.limits(), request, context.deadline)).await
         };
     "Procedures/ActivateLibrary": v1::ActivateLibraryRequest => one v1::ActivateLibraryResponse, Need::Right(Action::Upload),
-        |front, context, request| front.node.definitions().activate_library(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().activate_library(request, context.deadline).await;
     "Procedures/RollbackLibrary": v1::RollbackLibraryRequest => one v1::RollbackLibraryResponse, Need::Right(Action::Upload),
-        |front, context, request| front.node.definitions().rollback_library(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().rollback_library(request, context.deadline).await;
     "Procedures/SetLibraryLimits": v1::SetLibraryLimitsRequest => one v1::SetLibraryLimitsResponse, Need::Right(Action::Upload),
-        |front, context, request| front.node.definitions().set_library_limits(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().set_library_limits(request, context.deadline).await;
     "Procedures/ListLibraries": v1::ListLibrariesRequest => one v1::ListLibrariesResponse, Need::RightToLook(Action::Upload),
-        |front, context, request| front.node.definitions().list_libraries(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().list_libraries(request, context.deadline).await;
     "Procedures/ListLibraryVersions": v1::ListLibraryVersionsRequest => one v1::ListLibraryVersionsResponse, Need::RightToLook(Action::Upload),
-        |front, context, request| front.node.definitions().list_library_versions(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().list_library_versions(request, context.deadline).await;
     "Procedures/GetLibrary": v1::GetLibraryRequest => one v1::GetLibraryResponse, Need::RightToLook(Action::Upload),
-        |front, context, request| front.node.definitions().get_library(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().get_library(request, context.deadline).await;
     "Procedures/DeleteLibrary": v1::DeleteLibraryRequest => one v1::DeleteLibraryResponse, Need::Right(Action::Upload),
-        |front, context, request| front.node.definitions().delete_library(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().delete_library(request, context.deadline).await;
     "Procedures/Call": v1::CallRequest => routed v1::CallResponse, Need::Data,
-        |front, context, request| call(&front.shards, context, request).await;
+        |gateway, context, request| call(&gateway.shards, context, request).await;
     "Procedures/ListRunningCalls": v1::ListRunningCallsRequest => one v1::ListRunningCallsResponse, Need::RightToLook(Action::Upload),
-        |front, context, _| {
+        |gateway, context, _| {
             // A node that does not answer must not use up the whole deadline.
             let timeout = NODE_TIMEOUT.min(context.deadline.saturating_duration_since(Instant::now()) / 2);
-            Ok(front.node.calls().list_running_calls(Instant::now() + timeout).await)
+            Ok(gateway.node.calls().list_running_calls(Instant::now() + timeout).await)
         };
     "Procedures/FollowLogs": v1::FollowLogsRequest => stream v1::FollowLogsResponse, Need::Right(Action::Upload),
-        |front, context, request| {
-            front.node.cluster().check_speaks_for_cluster()?;
-            let permit = front.capacity.log_subscribers.try_acquire(context.tenant)?;
-            logs::follow(front.node.calls(), &front.authorizer, &front.stopping, context, permit, request)
+        |gateway, context, request| {
+            gateway.node.cluster().check_speaks_for_cluster()?;
+            let permit = gateway.capacity.log_subscribers.try_acquire(context.tenant)?;
+            logs::follow(gateway.node.calls(), &gateway.authorizer, &gateway.stopping, context, permit, request)
         };
     "Procedures/KillCall": v1::KillCallRequest => one v1::KillCallResponse, Need::Right(Action::Upload),
-        |front, context, request| front.node.calls().kill_call(request, context.deadline, true).await;
+        |gateway, context, request| gateway.node.calls().kill_call(request, context.deadline, true).await;
     "Procedures/ScheduleProcedure": v1::ScheduleProcedureRequest => one v1::ScheduleProcedureResponse, Need::Right(Action::Upload),
-        |front, context, request| {
+        |gateway, context, request| {
             // Check the call now, for example whether all its keys are in one shard. Otherwise its errors would only appear when the call
             // is due. Nobody may schedule a call that it could not make itself.
-            front.shards.check_command(&context.caller, &Command::of(&context.caller, command::Kind::Call(schedules::call(&request))))?;
-            front.node.definitions().schedule_procedure(request, context.deadline).await
+            gateway.shards.check_command(&context.caller, &Command::of(&context.caller, command::Kind::Call(schedules::call(&request))))?;
+            gateway.node.definitions().schedule_procedure(request, context.deadline).await
         };
     "Procedures/ListSchedules": v1::ListSchedulesRequest => one v1::ListSchedulesResponse, Need::RightToLook(Action::Upload),
-        |front, context, request| front.node.definitions().list_schedules(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().list_schedules(request, context.deadline).await;
     "Procedures/DeleteSchedule": v1::DeleteScheduleRequest => one v1::DeleteScheduleResponse, Need::Right(Action::Upload),
-        |front, context, request| front.node.definitions().delete_schedule(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().delete_schedule(request, context.deadline).await;
     "Procedures/ListTimers": v1::ListTimersRequest => one v1::ListTimersResponse, Need::RightToLook(Action::Upload),
-        |front, context, request| front.node.timers().list(request, context.deadline).await;
+        |gateway, context, request| gateway.node.timers().list(request, context.deadline).await;
     "Procedures/ChangeTimers": v1::ChangeTimersRequest => one v1::ChangeTimersResponse, Need::Right(Action::Upload),
-        |front, context, request| front.node.timers().change(request, context.deadline).await;
+        |gateway, context, request| gateway.node.timers().change(request, context.deadline).await;
 }
 
 /// Runs a call. The call is a read if the procedure is declared read-only, or if the request sets a consistency. All other calls, and all

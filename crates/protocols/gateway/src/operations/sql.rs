@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::{Method, Operation};
 use crate::authorization::Need;
 use crate::context::RequestContext;
-use crate::frontend::Frontend;
+use crate::gateway::Gateway;
 use crate::metering::Meter;
 use crate::observation::MethodMetrics;
 use crate::shards::{Shards, check_consistency};
@@ -26,69 +26,69 @@ pub struct Import(pub Messages<v1::SqlImportRequest>);
 
 operations! {
     "Sql/Execute": v1::SqlExecuteRequest => routed v1::SqlExecuteResponse, Need::Data,
-        |front, context, request| execute(&front.shards, context, request, false).await;
+        |gateway, context, request| execute(&gateway.shards, context, request, false).await;
     "Sql/Query": v1::SqlQueryRequest => routed v1::SqlQueryResponse, Need::Data,
-        |front, context, request| {
-            cirrus_kv::statements(&request.statements, &front.shards.limits())?;
-            let (shard_id, consistency) = (shard_of(&front.shards, request.database.as_ref(), request.consistency)?, request.consistency);
-            let routed = front.shards.query(context, shard_id, query::Kind::SqlQuery(request), consistency).await?;
+        |gateway, context, request| {
+            cirrus_kv::statements(&request.statements, &gateway.shards.limits())?;
+            let (shard_id, consistency) = (shard_of(&gateway.shards, request.database.as_ref(), request.consistency)?, request.consistency);
+            let routed = gateway.shards.query(context, shard_id, query::Kind::SqlQuery(request), consistency).await?;
             answer_of!(query_result::Kind::SqlQuery, routed)
         };
     "Sql/QueryStream": v1::SqlQueryStreamRequest => stream v1::SqlQueryStreamResponse, Need::Data,
-        |front, context, request| {
-            let permit = front.capacity.query_streams.try_acquire(context.tenant)?;
-            front.database_streams.start(context, permit, request).await
+        |gateway, context, request| {
+            let permit = gateway.capacity.query_streams.try_acquire(context.tenant)?;
+            gateway.database_streams.start(context, permit, request).await
         };
     "Sql/Run": v1::SqlRunRequest => routed v1::SqlRunResponse, Need::Data,
-        |front, context, request| run_on_connection(front, context, request).await;
+        |gateway, context, request| run_on_connection(gateway, context, request).await;
     "Sql/QueryAll": v1::SqlQueryAllRequest => stream v1::SqlQueryAllResponse, Need::Data,
-        |front, context, request| {
-            let permit = front.capacity.fleet_queries.try_acquire(context.tenant)?;
-            fleet::start(front.node.cluster(), &front.shards, &front.stopping, permit, context, request)
+        |gateway, context, request| {
+            let permit = gateway.capacity.fleet_queries.try_acquire(context.tenant)?;
+            fleet::start(gateway.node.cluster(), &gateway.shards, &gateway.stopping, permit, context, request)
         };
     "Sql/Remove": v1::SqlRemoveRequest => routed v1::SqlRemoveResponse, Need::Data,
-        |front, context, request| remove(front, context, request).await;
+        |gateway, context, request| remove(gateway, context, request).await;
     "Sql/Describe": v1::SqlDescribeRequest => routed v1::SqlDescribeResponse, Need::Data,
-        |front, context, request| {
-            let (shard_id, consistency) = (shard_of(&front.shards, request.database.as_ref(), request.consistency)?, request.consistency);
-            let routed = front.shards.query(context, shard_id, query::Kind::SqlDescribe(request), consistency).await?;
+        |gateway, context, request| {
+            let (shard_id, consistency) = (shard_of(&gateway.shards, request.database.as_ref(), request.consistency)?, request.consistency);
+            let routed = gateway.shards.query(context, shard_id, query::Kind::SqlDescribe(request), consistency).await?;
             answer_of!(query_result::Kind::SqlDescribe, routed)
         };
     "Sql/List": v1::SqlListRequest => one v1::SqlListResponse, Need::Data,
-        |front, context, request| {
+        |gateway, context, request| {
             check_consistency(request.consistency)?;
-            front.shards.rights().check(&context.caller, |check| check(Action::Read, Resource::Databases(request.dbname.as_deref())))?;
-            front.node.databases().list_databases(Principal::Client(&context.caller), request, context.deadline).await
+            gateway.shards.rights().check(&context.caller, |check| check(Action::Read, Resource::Databases(request.dbname.as_deref())))?;
+            gateway.node.databases().list_databases(Principal::Client(&context.caller), request, context.deadline).await
         };
     "Sql/Export": v1::SqlExportRequest => stream v1::SqlExportResponse, Need::Data,
-        |front, context, request| front.database_streams.start(context, front.capacity.exports.try_acquire(context.tenant)?, request).await;
+        |gateway, context, request| gateway.database_streams.start(context, gateway.capacity.exports.try_acquire(context.tenant)?, request).await;
     "Sql/Import": Import => one v1::SqlImportResponse, Need::Data,
-        |front, context, Import(messages)| {
-            let limits = *front.sql_limits();
-            import::run(&front.shards, front.node.databases(), &front.capacity.imports, limits, context, messages).await
+        |gateway, context, Import(messages)| {
+            let limits = *gateway.sql_limits();
+            import::run(&gateway.shards, gateway.node.databases(), &gateway.capacity.imports, limits, context, messages).await
         };
     "Sql/PutSchema": v1::SqlPutSchemaRequest => one v1::SqlPutSchemaResponse, Need::Right(Action::Schema),
-        |front, context, request| front.node.definitions().put_schema(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().put_schema(request, context.deadline).await;
     "Sql/TrySchema": v1::SqlTrySchemaRequest => one v1::SqlTrySchemaResponse, Need::Right(Action::Schema),
-        |front, context, request| {
-            let _permit = front.capacity.migrations.try_acquire(context.tenant)?;
-            front.node.rollouts().try_schema(request, context.long_deadline(&front.shards.deadlines())).await
+        |gateway, context, request| {
+            let _permit = gateway.capacity.migrations.try_acquire(context.tenant)?;
+            gateway.node.rollouts().try_schema(request, context.long_deadline(&gateway.shards.deadlines())).await
         };
     "Sql/ChangeRollout": v1::SqlChangeRolloutRequest => one v1::SqlChangeRolloutResponse, Need::Right(Action::Schema),
-        |front, context, request| front.node.rollouts().change(request, context.deadline).await;
+        |gateway, context, request| gateway.node.rollouts().change(request, context.deadline).await;
     "Sql/GetSchema": v1::SqlGetSchemaRequest => one v1::SqlGetSchemaResponse, Need::RightToLook(Action::Schema),
-        |front, context, request| front.node.definitions().get_schema(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().get_schema(request, context.deadline).await;
     "Sql/ListSchemas": v1::SqlListSchemasRequest => one v1::SqlListSchemasResponse, Need::RightToLook(Action::Schema),
-        |front, context, request| front.node.definitions().list_schemas(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().list_schemas(request, context.deadline).await;
     "Sql/SchemaStatus": v1::SqlSchemaStatusRequest => one v1::SqlSchemaStatusResponse, Need::Right(Action::Schema),
-        |front, context, request| front.node.definitions().schema_status(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().schema_status(request, context.deadline).await;
     "Sql/MigrateDatabases": v1::SqlMigrateDatabasesRequest => stream v1::SqlMigrateDatabasesResponse, Need::Right(Action::Schema),
-        |front, context, request| {
-            let permit = front.capacity.migrations.try_acquire(context.tenant)?;
-            migration::start(front.node.definitions(), permit, request)
+        |gateway, context, request| {
+            let permit = gateway.capacity.migrations.try_acquire(context.tenant)?;
+            migration::start(gateway.node.definitions(), permit, request)
         };
     "Sql/PutSphivedbSettings": v1::SqlPutSphivedbSettingsRequest => one v1::SqlPutSphivedbSettingsResponse, Need::Right(Action::Schema),
-        |front, context, request| front.node.definitions().put_sphivedb_settings(request, context.deadline).await;
+        |gateway, context, request| gateway.node.definitions().put_sphivedb_settings(request, context.deadline).await;
 }
 
 /// Validates a read of one database, and returns its shard.
@@ -109,20 +109,20 @@ async fn execute(
 
 /// An ORM does not retry, so this node finds out what has become of a statement whose leader has failed.
 async fn run_on_connection(
-    front: &Frontend,
+    gateway: &Gateway,
     context: &RequestContext,
     mut request: v1::SqlRunRequest,
 ) -> Result<Routed<v1::SqlRunResponse>, Failure> {
-    let cluster = front.node.cluster();
+    let cluster = gateway.node.cluster();
     cluster.check_feature_level(feature_level::TRANSACTIONS)?;
     request.request_id.get_or_insert_with(|| {
         let client_id = rand::random::<[u8; 16]>().to_vec().into();
         v1::RequestId { client_id, sequence: 1, acknowledged_below: 0, sent_at_ms: cluster.now_ms() }
     });
     let (context, mut unknown) =
-        (RequestContext { deadline: context.long_deadline(&front.shards.deadlines()), ..context.clone() }, None);
+        (RequestContext { deadline: context.long_deadline(&gateway.shards.deadlines()), ..context.clone() }, None);
     loop {
-        match front.shards.command(&context, command::Kind::SqlRun(Box::new(request.clone()))).await {
+        match gateway.shards.command(&context, command::Kind::SqlRun(Box::new(request.clone()))).await {
             Ok(routed) => return Ok(answer_of!(reply::Kind::SqlRun, routed)?.map(|response| *response)),
             Err(failure)
                 if failure.reason == Reason::OutcomeUnknown && Instant::now() + RETRY_PAUSE < context.deadline =>
@@ -137,19 +137,19 @@ async fn run_on_connection(
 }
 
 async fn remove(
-    front: &Frontend,
+    gateway: &Gateway,
     context: &RequestContext,
     request: v1::SqlRemoveRequest,
 ) -> Result<Routed<v1::SqlRemoveResponse>, Failure> {
     if let Some(id) = &request.request_id {
         cirrus_kv::sessions::check_request_id(id)?;
     }
-    front.shards.rights().check(&context.caller, |check| {
+    gateway.shards.rights().check(&context.caller, |check| {
         let resource = needs::database(request.database.as_ref())?;
         check(Action::Write, resource)?;
         check(Action::Ddl, resource)
     })?;
-    let removed = front
+    let removed = gateway
         .node
         .databases()
         .remove_database(&context.caller, request, context.deadline, !context.is_forwarded)
@@ -169,19 +169,19 @@ impl Operation for SphivedbCall {
         &METHOD
     }
 
-    async fn run(self, front: &Frontend, context: &RequestContext) -> Result<Routed<Answer>, Failure> {
-        let (call, id, rights) = (&self.0, self.0.database(), front.shards.rights());
+    async fn run(self, gateway: &Gateway, context: &RequestContext) -> Result<Routed<Answer>, Failure> {
+        let (call, id, rights) = (&self.0, self.0.database(), gateway.shards.rights());
         let database =
             v1::SqlDatabase { dbfile: id.dbfile, user: id.user.clone(), dbname: id.dbname.to_ascii_lowercase() };
-        if front.node.evaluators().sphivedb_offers(id.dbfile, &database.dbname) != Ok((true, true)) {
+        if gateway.node.evaluators().sphivedb_offers(id.dbfile, &database.dbname) != Ok((true, true)) {
             // This node's catalog may lag. Asking the catalog's leader is work, so it needs a right and is charged.
             rights.check(&context.caller, |check| {
                 check(Action::Write, Resource::Database(&database.user, &database.dbname))
             })?;
             let running =
-                Meter::new(front.node.evaluators(), &context.caller, &id.user).enter(context.deadline).await?;
+                Meter::new(gateway.node.evaluators(), &context.caller, &id.user).enter(context.deadline).await?;
             let (has_dbfile, has_dbname) =
-                front.node.definitions().sphivedb_offers(id.dbfile, &database.dbname, context.deadline).await?;
+                gateway.node.definitions().sphivedb_offers(id.dbfile, &database.dbname, context.deadline).await?;
             // `check_offered` expects the range of dbfiles that may be used: here only the request's, or only a different one.
             let offered = if has_dbfile { id.dbfile } else { !id.dbfile };
             check_offered(call, &(offered..=offered), |_| has_dbname)?;
@@ -192,10 +192,11 @@ impl Operation for SphivedbCall {
                 let statements =
                     statements.into_iter().map(|one| v1::SqlStatement { sql: one.sql, ..Default::default() }).collect();
                 let request = v1::SqlExecuteRequest { database: Some(database), statements, request_id: None };
-                Answer::Executed(result_sets(execute(&front.shards, context, request, true).await?.value.results)?)
+                Answer::Executed(result_sets(execute(&gateway.shards, context, request, true).await?.value.results)?)
             }
             Call::Remove { .. } => {
-                match remove(front, context, v1::SqlRemoveRequest { database: Some(database), request_id: None }).await
+                match remove(gateway, context, v1::SqlRemoveRequest { database: Some(database), request_id: None })
+                    .await
                 {
                     // SPHiveDB also reported success if the database did not exist, and its Java client relies on that.
                     Ok(_) | Err(Failure { reason: Reason::DatabaseNotFound, .. }) => Answer::Removed,

@@ -1,4 +1,4 @@
-//! Shows a connection's certificate, password or token to the frontend.
+//! Shows a connection's certificate, password or token to the gateway.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use cirrus_limiter::Tenant;
@@ -6,7 +6,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_tls::Certificate;
 
-use crate::{Authenticated, Credentials, Frontend};
+use crate::{Authenticated, Credentials, Gateway};
 
 /// What a listener knows about a connection. The defaults describe one without TLS.
 pub trait Transport: Sync {
@@ -30,7 +30,7 @@ struct Login<'t>(&'t dyn Transport, Option<Vec<u8>>);
 
 /// The account `_token`, and Redis's `default`, take a token in place of a password.
 pub(super) async fn log_in(
-    frontend: &Frontend,
+    gateway: &Gateway,
     transport: &dyn Transport,
     protocol: &str,
     secret: Option<[&[u8]; 2]>,
@@ -39,7 +39,7 @@ pub(super) async fn log_in(
         [b"_token" | b"default", token] => [b"Bearer ", token].concat(),
         pair => format!("Basic {}", BASE64_STANDARD.encode(pair.join(&b':'))).into_bytes(),
     });
-    frontend
+    gateway
         .authenticate(&Login(transport, header), protocol)
         .await
         .inspect(|client| transport.authenticated(client.tenant()))

@@ -15,14 +15,14 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub use self::login::Transport;
-use crate::{Authenticated, Frontend, Operation, RequestHead};
+use crate::{Authenticated, Gateway, Operation, RequestHead};
 
 const RETRIES_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Opens the sessions of one protocol.
 pub struct Sessions {
-    frontend: Arc<Frontend>,
+    gateway: Arc<Gateway>,
     protocol: &'static str,
     /// The last request id of each client id that is not in use. Connections share them, since shards remember each for minutes.
     idle_ids: Mutex<Vec<RequestId>>,
@@ -36,26 +36,26 @@ pub struct Session {
 
 impl Sessions {
     /// `protocol` names a refused login in the audit log.
-    pub fn new(frontend: Arc<Frontend>, protocol: &'static str) -> Arc<Sessions> {
-        Arc::new(Sessions { frontend, protocol, idle_ids: Mutex::default() })
+    pub fn new(gateway: Arc<Gateway>, protocol: &'static str) -> Arc<Sessions> {
+        Arc::new(Sessions { gateway, protocol, idle_ids: Mutex::default() })
     }
 
     /// Whether a login without a secret is certain to be refused.
     pub fn needs_secret(&self, transport: &dyn Transport) -> bool {
         let names_caller = transport.certificate().is_some_and(|certificate| certificate.names.is_some());
-        !names_caller && self.frontend.node.evaluators().rights().policy().is_enforced()
+        !names_caller && self.gateway.node.evaluators().rights().policy().is_enforced()
     }
 
     /// `secret` is an account and its password, or `_token` and a token. Without one, the caller is that of the certificate, or anonymous.
     ///
     /// # Errors
-    /// Like [`Frontend::authenticate`].
+    /// Like [`Gateway::authenticate`].
     pub async fn log_in(
         self: &Arc<Self>,
         transport: &dyn Transport,
         secret: Option<[&[u8]; 2]>,
     ) -> Result<Session, Failure> {
-        let client = retrying(|_| login::log_in(&self.frontend, transport, self.protocol, secret)).await?;
+        let client = retrying(|_| login::log_in(&self.gateway, transport, self.protocol, secret)).await?;
         Ok(Session {
             shared: self.clone(),
             head: RequestHead { client, timeout: None, is_forwarded: false, origin: None, trace: None },
@@ -77,7 +77,7 @@ impl Session {
 
     /// Whether the client may run one of Redis's scripts with this key. A refusal is not audited.
     pub fn may_run_script(&self, key: &[u8]) -> bool {
-        let policy = self.shared.frontend.authorizer.rights().policy();
+        let policy = self.shared.gateway.authorizer.rights().policy();
         policy.decide(self.client().caller(), Action::Call, &Resource::Script(key)).allowed
     }
 
@@ -91,7 +91,7 @@ impl Session {
             self.check_caller()?;
             // It needs no shard, so it does not queue behind requests that wait for one.
             self.shares().await_credit(self.claim(), deadline).await?;
-            self.shares().enter_now(self.claim(), &self.shared.frontend.authorizer.rights().policy()).map(drop)
+            self.shares().enter_now(self.claim(), &self.shared.gateway.authorizer.rights().policy()).map(drop)
         })
         .await
     }
@@ -107,12 +107,12 @@ impl Session {
     }
 
     fn check_caller(&self) -> Result<(), Failure> {
-        let rights = self.shared.frontend.authorizer.rights();
+        let rights = self.shared.gateway.authorizer.rights();
         rights.check_caller(&rights.policy(), self.client().caller(), self.shared.protocol)
     }
 
     fn shares(&self) -> &Arc<Shares> {
-        self.shared.frontend.node.evaluators().shares()
+        self.shared.gateway.node.evaluators().shares()
     }
 
     fn claim(&self) -> Claim<'_> {
@@ -146,8 +146,7 @@ impl Session {
         let new = || RequestId { client_id: Bytes::copy_from_slice(&rand::random::<[u8; 16]>()), ..Default::default() };
         let last = self.shared.idle_ids.lock().pop().unwrap_or_else(new);
         let sequence = last.sequence + 1;
-        let id =
-            RequestId { sequence, acknowledged_below: sequence, sent_at_ms: self.shared.frontend.now_ms(), ..last };
+        let id = RequestId { sequence, acknowledged_below: sequence, sent_at_ms: self.shared.gateway.now_ms(), ..last };
         let outcome = retrying(|is_first| self.serve(make(id.clone(), is_first))).await;
         self.shared.idle_ids.lock().push(id);
         outcome
@@ -155,7 +154,7 @@ impl Session {
 
     async fn serve<O: Operation>(&self, operation: O) -> Result<O::Response, Failure> {
         // Boxed, so that an idle connection stays small.
-        Ok(Box::pin(self.shared.frontend.serve(self.head.clone(), operation)).await?.value)
+        Ok(Box::pin(self.shared.gateway.serve(self.head.clone(), operation)).await?.value)
     }
 }
 

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 
 use self::messages::{CursorEntry, CursorRequest, Error, Head, Outcome, PipelineRequest};
 use self::stream::Stream;
-use super::gateway::Gateway;
+use super::ingress::Ingress;
 use super::problem::Problem;
 use super::request::ApiRequest;
 use super::routes::Routes;
@@ -28,12 +28,12 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// Maximum number of JSON values in a body. Each argument takes three.
 const VALUES_MAX: usize = 2 * cirrus_proto::json::VALUES_MAX;
 
-pub(crate) fn routes() -> Routes<Arc<Gateway>> {
+pub(crate) fn routes() -> Routes<Arc<Ingress>> {
     Routes::new().get(PATH, serve).post(PATH, serve)
 }
 
-pub(crate) fn router(gateway: Arc<Gateway>) -> Router {
-    routes().into_router().with_state(gateway)
+pub(crate) fn router(ingress: Arc<Ingress>) -> Router {
+    routes().into_router().with_state(ingress)
 }
 
 async fn serve(method: Method, request: Result<ApiRequest, Problem>) -> Response {

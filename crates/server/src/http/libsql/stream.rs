@@ -55,7 +55,7 @@ impl<'r> Stream<'r> {
         database: SqlDatabase,
         baton: Option<String>,
     ) -> Result<Self, Failure> {
-        let keys = http.frontend.baton_keys(&http.head.client, &database.encode_to_vec()).await?;
+        let keys = http.gateway.baton_keys(&http.head.client, &database.encode_to_vec()).await?;
         let state = match baton {
             Some(baton) => keys.verify(&baton).and_then(|state| State::decode(&state[..]).ok()).ok_or_else(|| {
                 Failure::invalid_field("baton", "is not one that this cluster gave to this caller for this database")
@@ -132,7 +132,7 @@ impl<'r> Stream<'r> {
         let bytes = script.len().max(self.used_bytes.min(LARGE_REQUEST_BYTES));
         let to_split = script.clone();
         let ranges =
-            self.http.frontend.parse_request(&self.http.head, bytes, move || statement_ranges(&to_split)).await?;
+            self.http.gateway.parse_request(&self.http.head, bytes, move || statement_ranges(&to_split)).await?;
 
         for range in ranges {
             let text = Text { sql: Some(script[range].to_owned()), sql_id: None };
@@ -217,7 +217,7 @@ impl<'r> Stream<'r> {
             Action::Describe(_) => false,
             Action::Close(_) => true,
         };
-        let limit = 2 * self.http.frontend.sql_limits().reply_bytes;
+        let limit = 2 * self.http.gateway.sql_limits().reply_bytes;
         if self.answer_bytes > limit && !gives_up {
             return Err(Failure::too_large(
                 Reason::SqlReplyTooLarge,

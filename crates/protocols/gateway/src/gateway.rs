@@ -42,7 +42,7 @@ const REFUSAL_DELAY: Duration = Duration::from_millis(250);
 const CONVERTED_APART_FROM_BYTES: usize = 64 * 1024;
 
 /// The only way from a client's protocol into the cluster. The tables in `operations/` pass each request to one of these parts.
-pub struct Frontend {
+pub struct Gateway {
     pub(crate) node: Arc<ClusterNode>,
     pub(crate) authenticator: Authenticator,
     pub(crate) authorizer: Authorizer,
@@ -61,15 +61,15 @@ pub struct Frontend {
     deadlines: Deadlines,
 }
 
-impl Frontend {
-    /// Creates the frontend of a node. Once `stopping` is true, streams end with SHUTTING_DOWN, so that their clients go on elsewhere.
+impl Gateway {
+    /// Creates the gateway of a node. Once `stopping` is true, streams end with SHUTTING_DOWN, so that their clients go on elsewhere.
     pub fn new(
         node: &Arc<ClusterNode>,
         audit: Arc<AuditLog>,
         forwarder: Arc<dyn Forwarder>,
         settings: Settings,
         stopping: watch::Receiver<bool>,
-    ) -> Frontend {
+    ) -> Gateway {
         for method in operations::methods() {
             method.metrics.seconds();
         }
@@ -77,7 +77,7 @@ impl Frontend {
         let (capacity, stopping) = (Capacity::new(&settings), Stopping::new(stopping));
         let shards = Arc::new(Shards::new(cluster, node.router(), evaluators, deadlines, capacity.requests.clone()));
         let authorizer = Authorizer::new(cluster, evaluators, node.security());
-        Frontend {
+        Gateway {
             watchers: Watchers::new(
                 cluster,
                 node.changes(),
@@ -129,7 +129,7 @@ impl Frontend {
         self.authenticator.client(shown, request).await
     }
 
-    /// Like [`Frontend::authenticate`], but returns `None` instead of waiting for a password to be verified.
+    /// Like [`Gateway::authenticate`], but returns `None` instead of waiting for a password to be verified.
     ///
     /// # Errors
     /// UNAUTHENTICATED, NOT_READY.

@@ -7,7 +7,7 @@ use axum::extract::connect_info::ConnectInfo;
 use axum::http::{HeaderMap, Uri};
 use bytes::Bytes;
 use cirrus_gateway::trace::TraceParent;
-use cirrus_gateway::{Frontend, RequestHead};
+use cirrus_gateway::{Gateway, RequestHead};
 use cirrus_limiter::Limiter;
 use cirrus_proto::{Failure, Reason};
 
@@ -16,8 +16,8 @@ use super::{HttpConnection, whole_bodies};
 use crate::listener::HeaderCredentials;
 
 /// What all handlers for clients share. It exists before the node has started.
-pub(crate) struct Gateway {
-    frontend: OnceLock<Arc<Frontend>>,
+pub(crate) struct Ingress {
+    gateway: OnceLock<Arc<Gateway>>,
     hosts: HttpHosts,
     requests: Limiter,
     subscriptions: Limiter,
@@ -25,53 +25,47 @@ pub(crate) struct Gateway {
 
 /// A complete request of a known client, which no web page from another site has sent.
 pub(crate) struct Received {
-    pub(crate) frontend: Arc<Frontend>,
+    pub(crate) gateway: Arc<Gateway>,
     pub(crate) head: RequestHead,
     pub(crate) headers: HeaderMap,
     pub(crate) uri: Uri,
     pub(crate) body: Bytes,
 }
 
-impl Gateway {
+impl Ingress {
     /// `requests_max` must be below the listener's maximum number of connections. Otherwise, clients that wait for their answers could
     /// occupy all connections, and probes would fail.
-    pub(crate) fn new(hosts: HttpHosts, requests_max: usize, subscriptions: Limiter) -> Gateway {
-        Gateway {
-            frontend: OnceLock::new(),
-            hosts,
-            requests: Limiter::with_metric("http", requests_max),
-            subscriptions,
-        }
+    pub(crate) fn new(hosts: HttpHosts, requests_max: usize, subscriptions: Limiter) -> Ingress {
+        Ingress { gateway: OnceLock::new(), hosts, requests: Limiter::with_metric("http", requests_max), subscriptions }
     }
 
     /// Lets requests in, once the node has started.
-    pub(crate) fn open(&self, frontend: Arc<Frontend>) {
-        self.frontend.get_or_init(|| frontend);
+    pub(crate) fn open(&self, gateway: Arc<Gateway>) {
+        self.gateway.get_or_init(|| gateway);
     }
 
     /// Receives a request, which keeps its permit until it has been answered. `bytes_max` returns the maximum length of its body.
     pub(crate) async fn receive(
         &self,
         request: Request,
-        bytes_max: impl FnOnce(&Frontend) -> usize,
+        bytes_max: impl FnOnce(&Gateway) -> usize,
     ) -> Result<Received, Failure> {
         let (parts, body) = request.into_parts();
         let ConnectInfo(HttpConnection(connection)) =
             parts.extensions.get().ok_or_else(|| Failure::internal("the request has no connection"))?;
         self.hosts.admit(&parts.headers, connection.certificate())?;
-        let frontend =
-            self.frontend.get().ok_or_else(|| Failure::new(Reason::NotReady, "the node is starting"))?.clone();
+        let gateway = self.gateway.get().ok_or_else(|| Failure::new(Reason::NotReady, "the node is starting"))?.clone();
         let client =
-            frontend.authenticate(&HeaderCredentials(&parts.headers, Some(connection)), parts.uri.path()).await?;
+            gateway.authenticate(&HeaderCredentials(&parts.headers, Some(connection)), parts.uri.path()).await?;
         let limiter = if is_subscription(parts.uri.path()) { &self.subscriptions } else { &self.requests };
         *connection.permit.lock() = Some(limiter.try_acquire(client.tenant())?);
         connection.belongs_to(client.tenant());
-        let body = whole_bodies::read(body, bytes_max(&frontend), frontend.bodies(), client.tenant()).await?;
+        let body = whole_bodies::read(body, bytes_max(&gateway), gateway.bodies(), client.tenant()).await?;
         connection.received_request();
         let trace = TraceParent::read(|name| parts.headers.get(name)?.to_str().ok());
         let head =
             RequestHead { client, timeout: None, is_forwarded: false, origin: Some(connection.origin(0)), trace };
-        Ok(Received { frontend, head, headers: parts.headers, uri: parts.uri, body })
+        Ok(Received { gateway, head, headers: parts.headers, uri: parts.uri, body })
     }
 }
 
