@@ -30,11 +30,11 @@ use self::participant::Participant;
 use self::yielding::Yielding;
 use crate::calls::{CallContext, CallRunner};
 use crate::catalog::{self, CATALOG_SHARD, CatalogHandle, library_changes, rollouts, schedules, schemas};
-use crate::copies::{Gate, erasures_of};
 use crate::databases::messages::failure_reply;
 use crate::databases::{Owner, Schemas, SqlCommands};
+use crate::quotas::{Shares, StoredBytes};
 use crate::rights::Rights;
-use crate::shares::{Shares, StoredBytes};
+use crate::sql_transactions::{Gate, erasures_of};
 
 /// A batch or a transaction leaves the runtime's thread if it has more values than this.
 const SHARED_VALUES_MAX: usize = 512;

@@ -27,15 +27,15 @@ use tokio::time::Instant;
 use crate::call_metrics::{self, KnownProcedures};
 use crate::calls::{self, CallContext, CallControls, CallId, LogBook, LogSettings, RuntimeId};
 use crate::catalog::{CATALOG_SHARD, CatalogHandle, offers_dbfile, schemas};
-use crate::copies::{CopyContext, Gate, LargeChanges, SqlConnections};
 use crate::databases;
 use crate::erasures::Erasures;
 use crate::evaluator::ShardEvaluator;
 use crate::governor::{self, Governor, SuspensionSettings};
 use crate::pool::ReadPool;
+use crate::quotas::{Shares, StoredBytes};
 use crate::reads::{ReadCalls, ReadOutcome, Reader, SqlReads, stream_query};
 use crate::rights::{Rights, RightsSettings};
-use crate::shares::{Shares, StoredBytes};
+use crate::sql_transactions::{CopyContext, Gate, LargeChanges, SqlConnections};
 
 /// The settings that all evaluators of a node share.
 #[derive(Clone, Copy, Debug)]

@@ -1,9 +1,9 @@
 //! Evaluates everything that a shard runs: commands and queries, procedures, SQL, and the catalog's own commands.
 //!
 //! This crate owns the evaluator that every shard's executor calls (`evaluator`), procedure calls (`calls`) and their admission
-//! (`governor`), databases (`databases`) and private copies of them (`copies`), reads of a replica (`reads`), and the catalog,
+//! (`governor`), databases (`databases`) and private copies of them (`sql_transactions`), reads of a replica (`reads`), and the catalog,
 //! including this node's replica of it (`catalog`).
-//! It decides whether a caller may run a request (`rights`), and when (`shares`). The rest of the node uses
+//! It decides whether a caller may run a request (`rights`), and when (`quotas`). The rest of the node uses
 //! [`Evaluators`]. This crate knows nothing about other nodes or who leads.
 //!
 //! Invariants:
@@ -18,7 +18,6 @@
 mod call_metrics;
 mod calls;
 pub mod catalog;
-mod copies;
 pub mod databases;
 mod erasures;
 mod evaluator;
@@ -26,20 +25,21 @@ mod evaluators;
 mod governor;
 mod page_sweep;
 mod pool;
+mod quotas;
 mod reads;
 mod redis;
 mod rights;
-mod shares;
+mod sql_transactions;
 mod token_bucket;
 
 pub use calls::read_recorder::READ_USERS_MAX;
 pub use calls::{CallId, LogSettings, last_of};
-pub use copies::SqlConnections;
 pub use erasures::Erasures;
 pub use evaluators::{EvaluatorSettings, Evaluators};
 pub use governor::SuspensionSettings;
 pub use page_sweep::sweep_pages;
+pub use quotas::{Claim, Running, Shares, StoredBytes, Turn};
 pub use reads::{KillOnDrop, ReadOutcome};
 pub use reads::{await_consistency, check_user, export_database};
 pub use rights::{Rights, RightsSettings};
-pub use shares::{Claim, Running, Shares, StoredBytes, Turn};
+pub use sql_transactions::SqlConnections;

@@ -11,8 +11,8 @@ use cirrus_quarantine::{Code, Quarantine};
 use cirrus_redis_commands::{Pace, Scope, ScriptOwner, ScriptSupervisor, names};
 use prost::Message as _;
 
+use crate::quotas::Claim;
 use crate::rights::Rights;
-use crate::shares::Claim;
 
 const _: () =
     assert!(matches!(names::FUNCTIONS, cirrus_auth::FUNCTIONS_PREFIX), "rights guard the key with the functions");

@@ -34,8 +34,8 @@ use crate::call_metrics::{CallMetrics, KnownProcedures};
 use crate::catalog::{CATALOG_WAIT, CatalogHandle, Found};
 use crate::databases::{CallDatabases, SqlCommands, database_message};
 use crate::governor::{Governor, is_refusal};
+use crate::quotas::{Shares, StoredBytes};
 use crate::rights::Rights;
-use crate::shares::{Shares, StoredBytes};
 
 /// A call that was expected to be quick, and therefore runs on a shared thread, is stopped after this time.
 const SHARED_TIME: Duration = Duration::from_millis(2);

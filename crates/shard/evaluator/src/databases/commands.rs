@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::messages::{self, database_id, import_part, results};
 use super::metrics::{Owner, RequestKind, Sizes, SqlMeters};
 use crate::catalog::{CATALOG_WAIT, CatalogHandle};
-use crate::copies::Gate;
+use crate::sql_transactions::Gate;
 
 /// Where the databases' schemas come from.
 pub(crate) enum Schemas {

@@ -11,7 +11,7 @@ use cirrus_replication::{Attempt, Deferral, Outcome, ThreadKind};
 
 use super::ShardEvaluator;
 use crate::catalog::CATALOG_WAIT;
-use crate::shares::Claim;
+use crate::quotas::Claim;
 
 impl ShardEvaluator {
     pub(super) fn run_guarded(

@@ -6,8 +6,8 @@ use cirrus_proto::Failure;
 use cirrus_proto::cipher::{is_sealed, no_cipher};
 use cirrus_proto::internal::v1::{Effect, Lock, Locked, Release, Released};
 
+use crate::quotas::StoredBytes;
 use crate::rights::Rights;
-use crate::shares::StoredBytes;
 
 /// A shard that takes part in other shards' transactions.
 pub(super) struct Participant<'e> {

@@ -90,7 +90,7 @@ impl ShardEvaluator {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         let RestoreUser { user, token, step, erasures, .. } = command;
-        if crate::copies::erasures_of(&self.rights, user)? != *erasures {
+        if crate::sql_transactions::erasures_of(&self.rights, user)? != *erasures {
             return Err(Failure::new(Reason::ChangeRefused, "the user was erased during the restore"));
         }
         let own = |database: &Option<SqlDatabase>| match named_database(database.as_ref())? {

@@ -5,7 +5,7 @@ use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_quarantine::{Code, Suspect};
 
-use crate::shares::Claim;
+use crate::quotas::Claim;
 
 /// Returns `None` if the command runs no users' code, or if only its evaluation finds out which, as for timers, schedules and scripts.
 #[inline]

@@ -11,7 +11,7 @@ use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 use tokio::time::Instant;
 
 use super::{ShardEvaluator, evaluated};
-use crate::shares::Claim;
+use crate::quotas::Claim;
 
 pub(super) fn run(
     evaluator: &mut ShardEvaluator,

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use super::{ShardEvaluator, suspects};
 use crate::catalog::CatalogHandle;
 use crate::databases::{CallUpgrades, Schemas, SqlCommands, database_message};
-use crate::shares::{Claim, Shares};
+use crate::quotas::{Claim, Shares};
 
 /// How long a command's statements may hold up its shard.
 const SLICE: Duration = Duration::from_millis(20);

@@ -19,7 +19,7 @@ use super::timed::{ReadTime, Timed};
 use crate::calls::{CallContext, CallControls, CallRunner, RuntimeId};
 use crate::databases::{Owner, Schemas, SqlCommands};
 use crate::pool::ReadPool;
-use crate::shares::Claim;
+use crate::quotas::Claim;
 
 /// Runs this node's read-only calls.
 pub(crate) struct ReadCalls {

@@ -23,13 +23,13 @@ use super::kill_on_drop::KillOnDrop;
 use super::outcome::SqlAttempt;
 use crate::calls::CallContext;
 use crate::catalog::{CATALOG_WAIT, CatalogHandle};
-use crate::copies::LargeChanges;
 use crate::databases::messages::{
     database_id, database_message, description_message, info_message, results, statements,
 };
 use crate::databases::metrics::{Owner, RequestKind, Sizes, SqlMeters};
 use crate::pool::ReadPool;
-use crate::shares::{Claim, Shares};
+use crate::quotas::{Claim, Shares};
+use crate::sql_transactions::LargeChanges;
 
 /// Answers reads of databases from this node's replicas.
 pub(crate) struct SqlReads {

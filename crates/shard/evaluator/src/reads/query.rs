@@ -22,8 +22,8 @@ use super::outcome::ReadOutcome;
 use super::timed::{ReadTime, Timed};
 use crate::catalog::{CATALOG_SHARD, Committed, libraries, schedules, schemas};
 use crate::pool::ReadPool;
+use crate::quotas::{Claim, Shares};
 use crate::rights::Rights;
-use crate::shares::{Claim, Shares};
 
 /// Reads this node's replicas.
 pub(crate) struct Reader {

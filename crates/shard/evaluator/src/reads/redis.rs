@@ -13,8 +13,8 @@ use cirrus_replication::{MemoryView, Shard};
 use tokio::time::Instant;
 
 use crate::calls::CallContext;
+use crate::quotas::Claim;
 use crate::redis::{Runner, run};
-use crate::shares::Claim;
 
 /// Returns `None` if the executor must run the request: because it writes, fails, meets a lock, or needs time, the disk or another shard.
 pub(crate) async fn read(

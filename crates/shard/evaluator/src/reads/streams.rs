@@ -15,9 +15,9 @@ use prost::Message as _;
 use super::databases::{check_user, staging_for_reads};
 use super::outcome::SqlAttempt;
 use crate::catalog::{CATALOG_WAIT, CatalogHandle};
-use crate::copies::LargeChanges;
 use crate::databases::messages::{column_message, database_id, row_message, statements};
 use crate::databases::metrics::{Owner, RequestKind, Sizes, SqlMeters};
+use crate::sql_transactions::LargeChanges;
 
 /// Maximum size of the rows in one message, in bytes. A single row that is larger gets its own message.
 const ROWS_BYTES: usize = 256 * 1024;

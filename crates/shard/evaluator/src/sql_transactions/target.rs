@@ -22,8 +22,8 @@ use tokio::time::Instant;
 use crate::catalog::{CATALOG_WAIT, CatalogHandle};
 use crate::databases::messages::database_message;
 use crate::pool::ReadPool;
+use crate::quotas::{Claim, Shares, StoredBytes};
 use crate::rights::Rights;
-use crate::shares::{Claim, Shares, StoredBytes};
 
 /// Statements may take seconds, and a few of those must not keep the short ones waiting.
 const THREADS_PER_CORE: usize = 8;
