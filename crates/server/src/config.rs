@@ -36,6 +36,7 @@ pub(crate) mod validation;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 
+use cirrus_http::HttpHosts;
 use cirrus_platform::ResourceLimits;
 use cirrus_tls::{Files, Tls};
 use figment::Figment;
@@ -199,6 +200,17 @@ pub enum ConfigError {
 }
 
 impl ServerConfig {
+    /// Returns the names by which this node may be addressed over HTTP, and the other servers whose pages may call it.
+    pub(crate) fn accepted_hosts(&self) -> HttpHosts {
+        let addresses = [
+            Some(self.listen.as_str()),
+            Some(&self.http_listen),
+            self.advertise.as_deref(),
+            self.http_advertise.as_deref(),
+        ];
+        HttpHosts::new(addresses.into_iter().flatten(), &self.http_hosts, &self.http_origins)
+    }
+
     /// Reads all layers, including the process's environment and its limits, and validates the result.
     pub fn load(file: Option<&Path>, flags: &Flags) -> Result<ServerConfig, ConfigError> {
         Self::from_layers(file, std::env::vars_os().filter_map(text_variable), flags, ResourceLimits::of_this_process())

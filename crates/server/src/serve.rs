@@ -5,7 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_gateway::Answers;
+use cirrus_http::console::{self, Console, ConsoleFiles};
+use cirrus_http::{Ingress, sphivedb};
 use cirrus_limiter::Limiter;
+use cirrus_listener::{ConnectionTable, Connections, Protocol, Timeouts, serve_each};
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::Machine;
 use cirrus_security_admin::SecurityConfig;
@@ -18,16 +21,12 @@ use tonic_health::server::HealthReporter;
 
 use crate::config::{ServerConfig, validation};
 use crate::error::ServeError;
-use crate::http::console::{self, Console, ConsoleFiles};
-use crate::http::{self, HttpHosts, Ingress};
 use crate::lifecycle::running::Running;
 use crate::lifecycle::stop::{AfterStop, Stop};
 use crate::lifecycle::{certificate, readiness, restart, supervisor};
-use crate::listener::{ConnectionTable, Connections, Protocol, Timeouts, serve_each};
-use crate::redis::RedisPort;
 use crate::telemetry::traces::Traces;
 use crate::telemetry::{logging, metrics};
-use crate::{grpc, memcached, peers, sphivedb};
+use crate::{memcached, peers, probes, redis};
 
 /// Maximum number of connections from probes, metrics scrapers and clients without gRPC, besides those of subscriptions.
 const HTTP_CONNECTIONS_MAX: usize = 1024;
@@ -91,19 +90,19 @@ pub async fn run(
         Limiter::with_metric("subscriptions over HTTP", limits.connections.min(subscriptions_by_files(files)));
     let http_table = table("http", Protocol::Http1, HTTP_CONNECTIONS_MAX).with_slots_for(subscriptions.clone());
     let http_connections = Connections::new(http_listener, http_table);
-    let ingress = Arc::new(Ingress::new(HttpHosts::of(&config), HTTP_REQUESTS_MAX, subscriptions));
-    let for_pages = http::api::router(ingress.clone())
-        .merge(grpc::web::router(ingress.clone()))
-        .merge(http::libsql::router(ingress.clone()));
+    let ingress = Arc::new(Ingress::new(config.accepted_hosts(), HTTP_REQUESTS_MAX, subscriptions));
+    let for_pages = cirrus_http::api::router(ingress.clone())
+        .merge(cirrus_grpc::web::router(ingress.clone()))
+        .merge(cirrus_http::libsql::router(ingress.clone()));
     let for_pages = match &config.http_origins[..] {
         [] => for_pages,
-        origins => for_pages.route_layer(http::cors::layer(origins)),
+        origins => for_pages.route_layer(cirrus_http::cors::layer(origins)),
     };
-    let router = http::probes::router(stop.state.subscribe(), recorder.clone())
+    let router = probes::router(stop.state.subscribe(), recorder.clone())
         .merge(for_pages)
         .merge(console::router(Console { files: console, needs_tls: tls.is_some() && !config.insecure }))
         .merge(sphivedb::router(ingress.clone(), config.sql.http_body_bytes));
-    background.spawn(http::serve(http_connections, tls.clone(), http_address, router));
+    background.spawn(cirrus_http::serve(http_connections, tls.clone(), http_address, router));
 
     let address = config.advertise.clone().unwrap_or_else(|| grpc_address.to_string());
     let told_http_address = advertised_http(&config, &address, http_address);
@@ -122,7 +121,7 @@ pub async fn run(
     ingress.open(running.gateway.clone());
     if let Some((listener, own)) = redis_listener.zip(redis_address) {
         let connections = Connections::new(listener, table("redis", Protocol::Pooled, connections_max));
-        let port = RedisPort::new(&running.gateway, &config, i32::from(own.port()) - i32::from(grpc_address.port()));
+        let port = redis::port(&running.gateway, &config, i32::from(own.port()) - i32::from(grpc_address.port()));
         background.spawn(port.clone().forget_erased_users());
         background.spawn(serve_each(connections, tls.clone(), move |stream, state| {
             let (port, peer) = (port.clone(), state.peer.get().map(ToString::to_string).unwrap_or_default());
@@ -176,11 +175,11 @@ pub async fn run(
 /// Returns the method and the path of every route of the HTTP listener, from the tables from which its router is built.
 pub fn http_routes() -> Vec<(&'static str, &'static str)> {
     [
-        http::probes::routes().list(),
+        probes::routes().list(),
         console::routes().list(),
-        http::api::routes().list(),
-        http::libsql::routes().list(),
-        grpc::web::routes().list(),
+        cirrus_http::api::routes().list(),
+        cirrus_http::libsql::routes().list(),
+        cirrus_grpc::web::routes().list(),
         sphivedb::routes().list(),
     ]
     .concat()

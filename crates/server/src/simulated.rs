@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::{Machine, Stream};
-use cirrus_replication::LINK_FIRST_BYTE;
+use cirrus_proto::LINK_FIRST_BYTE;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -19,8 +19,8 @@ use crate::error::ServeError;
 use crate::lifecycle::running::Running;
 pub use crate::lifecycle::stop::AfterStop;
 use crate::lifecycle::stop::Stop;
-use crate::listener::RequestInfo;
 use crate::serve::node_config;
+use cirrus_listener::RequestInfo;
 
 /// A node in a simulation.
 pub struct SimulatedNode {
@@ -28,7 +28,7 @@ pub struct SimulatedNode {
     pub node: Arc<ClusterNode>,
     running: Running,
     memcached: Arc<cirrus_memcached::Service>,
-    redis: crate::redis::RedisPort,
+    redis: cirrus_redis::Port,
 }
 
 impl SimulatedNode {
@@ -50,7 +50,7 @@ impl SimulatedNode {
         Ok(SimulatedNode {
             node,
             memcached: crate::memcached::service(&running.gateway, config),
-            redis: crate::redis::RedisPort::new(&running.gateway, config, 0),
+            redis: crate::redis::port(&running.gateway, config, 0),
             running,
         })
     }
@@ -71,7 +71,7 @@ impl SimulatedNode {
 async fn accept(
     node: Arc<ClusterNode>,
     memcached: Arc<cirrus_memcached::Service>,
-    redis: crate::redis::RedisPort,
+    redis: cirrus_redis::Port,
     mut accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>,
     clients: mpsc::UnboundedSender<io::Result<Connection>>,
 ) {

@@ -10,6 +10,7 @@ mod disk;
 mod faulty_disk;
 mod resource_limits;
 mod system_disk;
+pub mod tasks;
 pub mod threads;
 
 use std::sync::Arc;

@@ -94,5 +94,11 @@ pub const CALLER_METADATA: &str = "cirrus-caller-bin";
 /// full with every request, but other headers only once. Compression would help an attacker to guess a password, but not a token.
 pub const TOKEN_METADATA: &str = "cirrus-authorization";
 
+/// Header of a refusal over gRPC-Web. It repeats the reason from the error's details, which a browser's tools and `curl` cannot show.
+pub const REASON_METADATA: &str = "cirrus-reason";
+
+/// First byte of a link, a connection on which another node sends Raft's messages. HTTP connections never begin with it.
+pub const LINK_FIRST_BYTE: u8 = 0;
+
 /// Every token of a cluster begins with this, so that scanners for leaked secrets can find it.
 pub const TOKEN_PREFIX: &str = "cirrus_token_";

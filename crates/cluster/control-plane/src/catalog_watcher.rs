@@ -3,17 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_catalog as catalog;
 use cirrus_evaluator::Evaluators;
-use cirrus_evaluator::catalog;
+use cirrus_platform::tasks::{Cadence, Next, Task, Tasks};
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::Replication;
+use cirrus_routing::{CatalogSnapshot, ClusterView, Router};
 use tokio::time::Instant;
 
 use crate::identity::IdentityFile;
 use crate::planning::SpreadSchedule;
-use crate::routing::Router;
-use crate::tasks::{Cadence, Next, Task, Tasks};
-use crate::view::{CatalogSnapshot, ClusterView};
 
 /// Keeps the [`ClusterView`] and the shard map as new as this node's replica of the catalog.
 pub struct CatalogWatcher {

@@ -13,13 +13,11 @@ use cirrus_proto::internal::v1::{DescribeReplicaResponse, HashReplicaRequest, Ha
 use cirrus_proto::v1::{NodeState, ShardStatus, VerifiedReplica, VerifyOutcome, VerifyResponse};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::{Recipient, Replication};
+use cirrus_routing::{ClusterView, PeerClient, Router};
 use futures::future::join_all;
 use tokio::sync::Semaphore;
 
-use crate::peers::PeerClient;
-use crate::routing::Router;
 use crate::status::LocalStatus;
-use crate::view::ClusterView;
 
 /// How many indexes to try before giving up.
 const ATTEMPTS: u32 = 8;

@@ -1,6 +1,6 @@
 //! The cluster's history: backups and the archive, the stream of changes, reads of the past, and restores.
 //!
-//! The log is the history. This crate reads it through the `ReplicaReader` of `cirrus-control-plane`, and writes through its `Router`.
+//! The log is the history. This crate reads it through the `ReplicaReader` of `cirrus-routing`, and writes through its `Router`.
 //! `cirrus-archive` owns the files.
 //!
 //! ```text

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use cirrus_archive::ArchivedLog;
-use cirrus_control_plane::{ClusterView, ReplicaReader};
 use cirrus_proto::Failure;
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{LogCursor, LogSegment};
+use cirrus_routing::{ClusterView, ReplicaReader};
 
 use crate::backup::archiver::Archivers;
 

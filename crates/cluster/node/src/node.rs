@@ -4,16 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_control_plane::{
-    Backstop, Calls, CatalogWatcher, ClusterView, Databases, Definitions, ExpirySweep, ForwardedCommands, HealthSource,
-    LayoutEditor, LeftoverSweep, LocalStatus, Membership, PeerClient, Placement, Planner, QuarantineFile, Reconciler,
-    Reconciliation, Recovery, RecoveryPeers, Registrar, ReplicaCreator, ReplicaReader, ReplicaRemoval, RestoreLock,
-    RolloutRunner, Rollouts, Router, ScheduleRunner, SplitReasons, StatusMetrics, Surveyor, Tasks, TimerRunner, Timers,
-    Trends, Verifier,
+    Backstop, CatalogWatcher, Definitions, ExpirySweep, ForwardedCommands, HealthSource, LayoutEditor, LeftoverSweep,
+    LocalStatus, Membership, Placement, Planner, QuarantineFile, Reconciler, Reconciliation, Recovery, RecoveryPeers,
+    Registrar, ReplicaCreator, ReplicaRemoval, RestoreLock, RolloutRunner, Rollouts, ScheduleRunner, SplitReasons,
+    StatusMetrics, Surveyor, TimerRunner, Timers, TrendSampler, Trends, Verifier,
 };
 use cirrus_evaluator::Evaluators;
 use cirrus_history::{Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, TornSearch, UserRestore};
+use cirrus_platform::tasks::Tasks;
 use cirrus_proto::Failure;
 use cirrus_replication::Replication;
+use cirrus_routing::{Calls, ClusterView, Databases, PeerClient, ReplicaReader, Router};
 use cirrus_security_admin::Security;
 use cirrus_transactions::{Coordinator, Resolver};
 
@@ -133,7 +134,7 @@ impl ClusterNode {
         tasks.start(Reconciler::new(&cluster, &router, &replication));
         tasks.start(Planner::new(&cluster, &router, &replication, &surveyor, &watcher, &editor));
         tasks.start(ReplicaRemoval::new(&cluster, &replication, &peers));
-        tasks.start(trends);
+        tasks.start(TrendSampler(trends));
         tasks.start(LeftoverSweep::new(&cluster, &router, &replication));
         tasks.start(ExpirySweep::new(&cluster, &replication));
         tasks.start(Resolver::new(&router, &replication));

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_control_plane::{Router, unexpected};
 use cirrus_kv::transactions::{Contested, RemoteData, Replay};
 use cirrus_kv::{Cost, Space, describe};
 use cirrus_proto::internal::v1::command::Kind;
@@ -12,6 +11,7 @@ use cirrus_proto::internal::v1::{Lock, LockReceipt, Locked, reply};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{CommandResult, Handover, OpenTransaction, RunOutcome, Shard};
+use cirrus_routing::{Router, unexpected};
 use futures::future::join_all;
 use tokio::time::Instant;
 

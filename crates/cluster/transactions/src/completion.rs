@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_control_plane::{Router, log_failure, unexpected};
 use cirrus_kv::transactions::commits;
+use cirrus_platform::tasks::log_failure;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, ForgetCommit, LockReceipt, Release, Resolve, StoredCommit, reply};
 use cirrus_proto::v1::SlotRange;
 use cirrus_replication::Shard;
+use cirrus_routing::{Router, unexpected};
 use futures::future::join_all;
 use tokio::time::Instant;
 

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_control_plane::{ClusterView, Router, Tasks};
 use cirrus_kv::describe;
 use cirrus_kv::transactions::Contested;
+use cirrus_platform::tasks::Tasks;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{CommandResult, Handover, Replication, Shard};
+use cirrus_routing::{ClusterView, Router};
 use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

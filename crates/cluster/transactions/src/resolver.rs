@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_control_plane::{Cadence, Next, Router, Task, log_failure};
 use cirrus_kv::ShardHead;
 use cirrus_kv::transactions::commits;
+use cirrus_platform::tasks::{Cadence, Next, Task, log_failure};
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{LockReceipt, StoredCommit};
 use cirrus_proto::v1::SlotRange;
 use cirrus_replication::{Replication, Shard};
+use cirrus_routing::Router;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 

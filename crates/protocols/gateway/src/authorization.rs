@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::{ADMINISTRATOR, Action, AuditLevel, Resource};
-use cirrus_control_plane::ClusterView;
 use cirrus_evaluator::{Evaluators, Rights};
 use cirrus_proto::internal::v1::{Caller, CallerKind};
 use cirrus_proto::v1::AuditEvent;
 use cirrus_proto::{Failure, Reason};
+use cirrus_routing::ClusterView;
 use cirrus_security_admin::{Records, Security, SecurityState};
 use futures::future::BoxFuture;
 use tokio::time::Instant;

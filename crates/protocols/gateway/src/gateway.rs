@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::baton::BatonKeys;
-use cirrus_control_plane::Routed;
 use cirrus_evaluator::Erasures;
 use cirrus_limiter::Permit;
 use cirrus_node::ClusterNode;
 use cirrus_platform::threads;
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::{Failure, Reason};
+use cirrus_routing::Routed;
 use cirrus_security_admin::AuditLog;
 use tokio::sync::watch;
 use tokio::time::Instant;

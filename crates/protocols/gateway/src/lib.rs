@@ -28,7 +28,7 @@
 //! - Requests on one pipeline to the same shard take effect in the order in which they were sent.
 //! - Tracing and metrics cost a request only a few atomic operations, unless the operator has enabled spans.
 //!
-//! Next stop on a request's path: `cirrus-control-plane`, which finds the shard's leader.
+//! Next stop on a request's path: `cirrus-routing`, which finds the shard's leader.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 // The future of an operation contains the futures of all layers below it. Such deeply nested types exceed the default limit.
 #![recursion_limit = "256"]
@@ -57,7 +57,7 @@ pub mod trace;
 
 pub use authentication::{Authenticated, Credentials, Peer};
 pub use cirrus_auth::baton::BatonKeys;
-pub use cirrus_control_plane::Routed;
+pub use cirrus_routing::Routed;
 pub use context::{Deadlines, RequestHead};
 pub use forwarder::{BrokenStream, Forwarder, Opening, PeerMessages};
 pub use gateway::Gateway;

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_control_plane::{ClusterView, Surveyor};
+use cirrus_control_plane::Surveyor;
 use cirrus_evaluator::Evaluators;
 use cirrus_proto::Failure;
 use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{GetMetricsRequest, GetMetricsResponse, MetricsSample};
+use cirrus_routing::ClusterView;
 use parking_lot::Mutex;
 
 use crate::observation::MethodMetrics;

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use cirrus_auth::needs;
-use cirrus_control_plane::{ClusterView, Routed, Router};
 use cirrus_evaluator::{Evaluators, Rights};
 use cirrus_kv::check_key;
 use cirrus_limiter::Limiter;
@@ -14,6 +13,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{GetRequest, ReadConsistency};
 use cirrus_proto::{Failure, Reason};
+use cirrus_routing::{ClusterView, Routed, Router};
 use futures::future::BoxFuture;
 use prost::Message as _;
 use tokio::time::Instant;

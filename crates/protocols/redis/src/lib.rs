@@ -14,6 +14,8 @@
 //! - Credentials and quotas are checked before this node works for a command, and the work is charged to its caller.
 //! - Beyond small buffers, whatever a connection holds counts towards a limit, and towards its caller's share of it.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+// The future of a request contains those of the gateway.
+#![recursion_limit = "256"]
 
 mod backend;
 mod blocking;
@@ -31,6 +33,7 @@ mod keyspace;
 mod lanes;
 mod metering;
 mod pipeline;
+mod port;
 mod script_cache;
 mod service;
 mod session;
@@ -42,4 +45,5 @@ mod waiters;
 
 pub use backend::{Backend, Login};
 pub use connection::serve;
+pub use port::Port;
 pub use service::{Service, Settings};

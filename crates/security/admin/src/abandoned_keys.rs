@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cirrus_control_plane::ClusterView;
 use cirrus_platform::Disk;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{KeyRingFile, StoredClusterKey, StoredEncryption};
 use cirrus_proto::v1::AbandonedKey;
+use cirrus_routing::ClusterView;
 use tokio::time::Instant;
 
 use crate::cluster_keys::ClusterKeys;

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_auth::{Action, Policy, Resource, changes, password};
-use cirrus_control_plane::ClusterView;
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Caller, StoredAccess, StoredSecrets};
 use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::{ChangeAccessResponse, SetAccount};
+use cirrus_routing::ClusterView;
 use tokio::time::Instant;
 
 use crate::peers::SecurityPeers;

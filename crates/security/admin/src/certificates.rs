@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use cirrus_auth::changes::no_account;
 use cirrus_auth::{sha256, unauthenticated};
-use cirrus_control_plane::{Cadence, ClusterView, Next, Task, Tasks};
 use cirrus_evaluator::Evaluators;
+use cirrus_platform::tasks::{Cadence, Next, Task, Tasks};
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{StoredInvitation, StoredSecrets};
 use cirrus_proto::v1::{
@@ -14,6 +14,7 @@ use cirrus_proto::v1::{
     RotateAuthorityRequest, RotateAuthorityResponse,
 };
 use cirrus_proto::{Failure, Reason, time};
+use cirrus_routing::ClusterView;
 use cirrus_tls::{Authority, Holder, NewKey, Order, Tls, invitation};
 use tokio::time::Instant;
 

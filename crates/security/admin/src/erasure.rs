@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_control_plane::{ClusterView, REQUEST_TIMEOUT, ReplicaReader, Router, SecurityRecovery};
+use cirrus_control_plane::SecurityRecovery;
 use cirrus_evaluator::Evaluators;
 use cirrus_kv::tables::{self, UserData, user_of_entry};
 use cirrus_kv::{ShardHead, effect, erasures};
@@ -16,6 +16,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Effect, ReadState, RemoveErased, StoredEncryption, Table, reply};
 use cirrus_proto::v1::{EraseUsersRequest, EraseUsersResponse, SlotRange};
 use cirrus_proto::{Failure, routing};
+use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, ReplicaReader, Router};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 

@@ -5,13 +5,14 @@
 
 use std::sync::Arc;
 
-use cirrus_control_plane::{Cadence, ClusterView, Next, Task};
 use cirrus_encryption::KeyRing;
 use cirrus_evaluator::Evaluators;
+use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::security_request::Kind as Question;
 use cirrus_proto::internal::v1::{Blank, StoredEncryption};
 use cirrus_proto::v1::NodeSecurity;
+use cirrus_routing::ClusterView;
 use tokio::time::Instant;
 
 use crate::abandoned_keys::{Attempts, KeyRegistry};

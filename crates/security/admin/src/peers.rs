@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_control_plane::{ClusterView, PeerClient, Router};
 use cirrus_proto::internal::v1::security_request::Kind as Question;
 use cirrus_proto::internal::v1::{
     ExecuteRequest, RequireCatalog, SecurityAnswer, SecurityRequest, StoredEncryption, execute_request,
@@ -11,6 +10,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::{GetSecurityStatusRequest, GetSecurityStatusResponse, NodeSecurity};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use cirrus_routing::{ClusterView, PeerClient, Router};
 use tokio::time::Instant;
 
 use crate::abandoned_keys::KeyRegistry;

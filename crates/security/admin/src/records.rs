@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::sha256;
-use cirrus_control_plane::{Cadence, ClusterView, Next, ReplicaReader, Router, Task};
+use cirrus_catalog::{self as catalog, Record};
 use cirrus_evaluator::Evaluators;
-use cirrus_evaluator::catalog::{self, Record};
+use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ReplaceRecord, StoredSecrets};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::Replication;
+use cirrus_routing::{ClusterView, ReplicaReader, Router};
 use cirrus_tls::Authority;
 use tokio::time::Instant;
 

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use cirrus_control_plane::REQUEST_TIMEOUT;
 use cirrus_evaluator::Evaluators;
 use cirrus_proto::internal::v1::{RequireCatalog, StoredClusterKey, StoredEncryption};
 use cirrus_proto::v1::{
@@ -11,6 +10,7 @@ use cirrus_proto::v1::{
     RotateClusterKeysResponse,
 };
 use cirrus_proto::{Failure, Reason};
+use cirrus_routing::REQUEST_TIMEOUT;
 use tokio::time::Instant;
 
 use crate::abandoned_keys::KeyRegistry;

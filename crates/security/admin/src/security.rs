@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use cirrus_control_plane::{ClusterView, PeerClient, ReplicaReader, Router, Tasks};
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::Disk;
+use cirrus_platform::tasks::Tasks;
 use cirrus_replication::Replication;
+use cirrus_routing::{ClusterView, PeerClient, ReplicaReader, Router};
 
 use crate::abandoned_keys::KeyRegistry;
 use crate::access::AccessControl;

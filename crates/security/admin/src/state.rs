@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cirrus_control_plane::{Cadence, ClusterView, HealthSource, Next};
+use cirrus_control_plane::HealthSource;
 use cirrus_evaluator::Evaluators;
+use cirrus_platform::tasks::{Cadence, Next};
 use cirrus_proto::internal::v1::StoredKeyRing;
 use cirrus_proto::v1::{NodeDetails, NodeSecurity};
 use cirrus_proto::{Failure, Reason};
+use cirrus_routing::ClusterView;
 use parking_lot::Mutex;
 
 use crate::config::SecurityConfig;

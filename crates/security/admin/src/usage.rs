@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_control_plane::ClusterView;
 use cirrus_evaluator::Evaluators;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::security_request::Kind as Question;
 use cirrus_proto::v1::{GetUsageRequest, GetUsageResponse, Usage};
+use cirrus_routing::ClusterView;
 use tokio::time::Instant;
 
 use crate::peers::SecurityPeers;

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_control_plane::{Cadence, Next, Router, Task};
 use cirrus_evaluator::Evaluators;
+use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_platform::threads;
 use cirrus_proto::v1::Usage;
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::Replication;
+use cirrus_routing::Router;
 use tokio::time::Instant;
 
 /// A shard is measured again after this many times as long as measuring took: for quotas, and for a request.

@@ -10,8 +10,10 @@
 //! The rest is for the program, running requests, and the kernel's cache of files, which counts towards a container's limit. Settings that
 //! all nodes must agree on never change.
 
+use cirrus_grpc::MESSAGE_BYTES_MAX;
+
 use super::ServerConfig;
-use super::validation::{MESSAGE_BYTES_MAX, MIB_MAX};
+use super::validation::MIB_MAX;
 
 /// The memory for which the plain defaults were chosen.
 const USUAL_MIB: usize = 2048;

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::net::IpAddr;
 
+use cirrus_grpc::MESSAGE_BYTES_MAX;
 use cirrus_proto::SHARDS_MAX;
 use figment::value::Value;
 use serde::Serialize;
@@ -10,9 +11,6 @@ use tracing_subscriber::EnvFilter;
 
 use crate::config::{ConfigError, ServerConfig};
 
-/// Maximum size of a client's message. It is far above the limits on keys and values. A value that is too large therefore reaches
-/// validation, whose error names the exceeded limit.
-pub(crate) const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of worker threads. Hardly any machine has more processors.
 const WORKER_THREADS_MAX: usize = 1024;
 /// Maximum time for polling, in microseconds. A thread that waits longer for work can afford a normal wake-up.

@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use cirrus_http::host_of;
 use cirrus_proto::v1::EnrollRequest;
 use cirrus_proto::v1::security_client::SecurityClient;
 use cirrus_proto::{Advice, Failure};
@@ -14,7 +15,6 @@ use cirrus_tls::{Files, Tls, invitation};
 use crate::config::ServerConfig;
 use crate::config::validation::is_unspecified;
 use crate::error::ServeError;
-use crate::http::host_of;
 
 const ENROLL_BOUND: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);

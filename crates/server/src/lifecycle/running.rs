@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use cirrus_auth::jwt::Provider;
 use cirrus_gateway::{Deadlines, Gateway, Settings};
+use cirrus_grpc::Dispatcher;
+use cirrus_listener::RequestInfo;
 use cirrus_node::ClusterNode;
 use cirrus_security_admin::AuditLog;
 use futures::Stream;
@@ -16,10 +18,7 @@ use tonic_health::server::HealthReporter;
 use super::stop::{AfterStop, Stop};
 use crate::config::{JwtSection, ServerConfig};
 use crate::error::ServeError;
-use crate::grpc::{self, Dispatcher};
-use crate::http::HttpHosts;
-use crate::listener::RequestInfo;
-use crate::peers::{self, GrpcForwarder, Transit};
+use crate::peers::{self, GrpcForwarder, PeerTransit};
 
 /// A node that is ready to serve connections.
 pub(crate) struct Running {
@@ -52,9 +51,9 @@ impl Running {
         let dispatcher = Dispatcher::new(
             &gateway,
             peer_service,
-            Transit::new(node.replication(), node.cluster()),
+            PeerTransit::new(node.replication(), node.cluster()),
             health,
-            HttpHosts::of(config),
+            config.accepted_hosts(),
         )?;
         let streams_per_connection = config.limits.streams_per_connection;
         Ok(Running { gateway, audit, node: node.clone(), dispatcher, streams_per_connection, stop })
@@ -77,7 +76,7 @@ impl Running {
             let _ = closing.wait_for(|closing| *closing).await;
             on_close();
         };
-        let serving = grpc::serve(self.dispatcher, self.streams_per_connection, connections, closes);
+        let serving = cirrus_grpc::serve(self.dispatcher, self.streams_per_connection, connections, closes);
         tokio::pin!(serving);
         let after = tokio::select! {
             () = &mut serving => return AfterStop::Exit,

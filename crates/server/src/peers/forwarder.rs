@@ -3,20 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_control_plane::Router;
 use cirrus_gateway::{BrokenStream, Forwarder, Opening};
+use cirrus_grpc::MESSAGE_BYTES_MAX;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1;
 use cirrus_proto::v1::key_value_client::KeyValueClient;
 use cirrus_proto::v1::sql_client::SqlClient;
 use cirrus_replication::{NodeChannels, Recipient, Replication, Windows};
+use cirrus_routing::Router;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Response, Status, Streaming};
-
-use crate::config::validation::MESSAGE_BYTES_MAX;
 
 const PIPELINE_WINDOWS: Windows = Windows { stream_bytes: 1024 * 1024, connection_bytes: 4 * 1024 * 1024 };
 

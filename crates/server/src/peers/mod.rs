@@ -15,8 +15,8 @@ use tokio::task::JoinSet;
 
 pub(crate) use self::forwarder::GrpcForwarder;
 pub(crate) use self::service::service;
-pub(crate) use self::transit::Transit;
-use crate::listener::{HeaderCredentials, Opened};
+pub(crate) use self::transit::PeerTransit;
+use cirrus_listener::{HeaderCredentials, Opened};
 
 /// Serves links, the connections on which other nodes send Raft messages. Dropping the future closes them.
 pub(crate) async fn serve_links(
@@ -27,7 +27,7 @@ pub(crate) async fn serve_links(
     let is_peer = |link: &Opened| {
         gateway
             .authenticate_peer(
-                &HeaderCredentials(&HeaderMap::new(), Some(&link.state)),
+                &HeaderCredentials { headers: &HeaderMap::new(), connection: Some(&link.state) },
                 Peer::MemberOrRemoved,
                 "a link",
             )

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use cirrus_gateway::trace::{self, TraceParent};
 use cirrus_gateway::{Deadlines, MethodMetrics};
+use cirrus_grpc::timeout;
+use cirrus_listener::RequestInfo;
 use cirrus_node::ClusterNode;
 use cirrus_proto::internal::v1::node_server::{Node, NodeServer};
 use cirrus_proto::internal::v1::{
@@ -19,9 +21,6 @@ use prost::Message as _;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
-
-use crate::grpc::timeout;
-use crate::listener::RequestInfo;
 
 static EXECUTE: MethodMetrics = MethodMetrics::new("Node/Execute");
 static JOIN: MethodMetrics = MethodMetrics::new("Node/Join");

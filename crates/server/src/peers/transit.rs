@@ -3,10 +3,12 @@
 
 use std::sync::Arc;
 
-use cirrus_control_plane::ClusterView;
+use cirrus_grpc::Transit;
 use cirrus_limiter::{Limiter, Tenant};
 use cirrus_proto::{CLUSTER_METADATA, Failure, PASS_TO_METADATA, RECEIVER_METADATA, Reason};
 use cirrus_replication::{NodeChannels, Replication, Windows};
+use cirrus_routing::ClusterView;
+use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body_util::BodyExt as _;
 use tonic::Status;
@@ -19,31 +21,23 @@ const CALLS_MAX: usize = 1024;
 const ONLY_IN_PERSON: [&str; 3] = ["InstallSnapshot", "Greet", "Join"];
 
 /// The calls that this node passes on.
-pub(crate) struct Transit {
+pub(crate) struct PeerTransit {
     cluster: Arc<ClusterView>,
     channels: NodeChannels,
     limiter: Limiter,
 }
 
-impl Transit {
-    pub(crate) fn new(replication: &Replication, cluster: &Arc<ClusterView>) -> Arc<Transit> {
+impl PeerTransit {
+    pub(crate) fn new(replication: &Replication, cluster: &Arc<ClusterView>) -> Arc<PeerTransit> {
         let channels = replication.channels(Windows::for_slow_streams(CALLS_MAX));
-        Arc::new(Transit {
+        Arc::new(PeerTransit {
             cluster: cluster.clone(),
             channels,
             limiter: Limiter::with_metric("calls in transit", CALLS_MAX),
         })
     }
 
-    /// Checks that a call from another node is meant for this one, and returns the node to which it should be passed on, if any.
-    pub(crate) fn next_node(&self, headers: &HeaderMap) -> Result<Option<HeaderValue>, Failure> {
-        let Some(receiver) = headers.get(const { HeaderName::from_static(RECEIVER_METADATA) }) else { return Ok(None) };
-        self.cluster.check_receiver(receiver.as_bytes(), headers.get(CLUSTER_METADATA).map(HeaderValue::as_bytes))?;
-        Ok(headers.get(PASS_TO_METADATA).cloned())
-    }
-
-    /// Sends a member's call to the node with the id `to`, and returns that node's answer.
-    pub(crate) async fn pass_on(
+    async fn call_next_node(
         &self,
         to: &HeaderValue,
         request: http::Request<Body>,
@@ -64,5 +58,21 @@ impl Transit {
         let keep_permit = move |frame| (frame, &permit).0;
         let without_cause = move |status| Status::internal(broke_off(status));
         Ok(answer.map(|body| Body::new(body.map_frame(keep_permit).map_err(without_cause))))
+    }
+}
+
+impl Transit for PeerTransit {
+    fn next_node(&self, headers: &HeaderMap) -> Result<Option<HeaderValue>, Failure> {
+        let Some(receiver) = headers.get(const { HeaderName::from_static(RECEIVER_METADATA) }) else { return Ok(None) };
+        self.cluster.check_receiver(receiver.as_bytes(), headers.get(CLUSTER_METADATA).map(HeaderValue::as_bytes))?;
+        Ok(headers.get(PASS_TO_METADATA).cloned())
+    }
+
+    fn pass_on<'a>(
+        &'a self,
+        to: &'a HeaderValue,
+        request: http::Request<Body>,
+    ) -> BoxFuture<'a, Result<http::Response<Body>, Failure>> {
+        Box::pin(self.call_next_node(to, request))
     }
 }

@@ -12,6 +12,7 @@ mod yielding;
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use cirrus_catalog::{self as catalog, CATALOG_SHARD, CatalogHandle, library_changes, rollouts, schedules, schemas};
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_kv::transactions::Boundary;
 use cirrus_kv::{Cost, ShardHead, Transaction, describe, erasures, evaluate, has_sql, split};
@@ -29,7 +30,6 @@ use prost::Message as _;
 use self::participant::Participant;
 use self::yielding::Yielding;
 use crate::calls::{CallContext, CallRunner};
-use crate::catalog::{self, CATALOG_SHARD, CatalogHandle, library_changes, rollouts, schedules, schemas};
 use crate::databases::messages::failure_reply;
 use crate::databases::{Owner, Schemas, SqlCommands};
 use crate::quotas::{Shares, StoredBytes};

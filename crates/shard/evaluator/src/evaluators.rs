@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use cirrus_catalog::{CATALOG_SHARD, CatalogHandle, offers_dbfile, schemas};
 use cirrus_kv::Transaction;
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_proto::internal::v1::command::Kind;
@@ -26,7 +27,6 @@ use tokio::time::Instant;
 
 use crate::call_metrics::{self, KnownProcedures};
 use crate::calls::{self, CallContext, CallControls, CallId, LogBook, LogSettings, RuntimeId};
-use crate::catalog::{CATALOG_SHARD, CatalogHandle, offers_dbfile, schemas};
 use crate::databases;
 use crate::erasures::Erasures;
 use crate::evaluator::ShardEvaluator;

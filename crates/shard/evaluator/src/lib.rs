@@ -1,9 +1,9 @@
 //! Evaluates everything that a shard runs: commands and queries, procedures, SQL, and the catalog's own commands.
 //!
 //! This crate owns the evaluator that every shard's executor calls (`evaluator`), procedure calls (`calls`) and their admission
-//! (`governor`), databases (`databases`) and private copies of them (`sql_transactions`), reads of a replica (`reads`), and the catalog,
-//! including this node's replica of it (`catalog`).
-//! It decides whether a caller may run a request (`rights`), and when (`quotas`). The rest of the node uses
+//! (`governor`), databases (`databases`) and private copies of them (`sql_transactions`), and reads of a replica (`reads`). The
+//! catalog's entries are in `cirrus-catalog`.
+//! This crate also decides whether a caller may run a request (`rights`), and when (`quotas`). The rest of the node uses
 //! [`Evaluators`]. This crate knows nothing about other nodes or who leads.
 //!
 //! Invariants:
@@ -17,7 +17,6 @@
 
 mod call_metrics;
 mod calls;
-pub mod catalog;
 pub mod databases;
 mod erasures;
 mod evaluator;

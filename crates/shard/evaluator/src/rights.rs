@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use cirrus_auth::needs::Check;
 use cirrus_auth::{Action, Audit, AuditLevel, Decision, Policy, Resource};
+use cirrus_catalog::{CatalogHandle, record};
 use cirrus_encryption::Keys;
 use cirrus_kv::ShardHead;
 use cirrus_platform::threads;
@@ -19,8 +20,6 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{NodeClock, Shard, StateView};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
-
-use crate::catalog::{CatalogHandle, record};
 
 /// Settings for rights and keys.
 #[derive(Clone, Default)]

@@ -62,4 +62,4 @@ pub use timing::Timing;
 pub use transport::backoff::Backoff;
 pub use transport::channel::{Windows, channel};
 pub use transport::node_channels::{NodeChannel, NodeChannels, Recipient};
-pub use transport::wire::{LINK_FIRST_BYTE, MESSAGE_BYTES_MAX, fuzz_link};
+pub use transport::wire::{MESSAGE_BYTES_MAX, fuzz_link};

@@ -76,7 +76,8 @@ fn evaluate(command: &Command, view: &MemoryView) -> Result<(), Failure> {
 /// The parts of an HTTP request that no library decodes.
 fn http(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
-    cirrus_server::fuzz_address(&text);
+    cirrus_http::fuzz_address(&text);
+    cirrus_grpc::timeout::parse_timeout(&text);
     RequestId::from_text(&text);
     ProcedureName::parse(&text);
     cirrus_proto::json::count_values(bytes);

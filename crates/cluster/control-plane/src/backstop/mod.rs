@@ -23,11 +23,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 pub use self::file::QuarantineFile;
-use crate::peers::PeerClient;
-use crate::routing::unexpected;
 use crate::status::LocalStatus;
-use crate::tasks::{Cadence, Next, Task, Tasks};
-use crate::view::ClusterView;
+use cirrus_platform::tasks::{Cadence, Next, Task, Tasks};
+use cirrus_routing::ClusterView;
+use cirrus_routing::PeerClient;
+use cirrus_routing::unexpected;
 
 /// How long the thread of aborted code waits for the disk and the other nodes. It may be the one that sends heartbeats.
 const ALARM_TIMEOUT: Duration = Duration::from_millis(300);

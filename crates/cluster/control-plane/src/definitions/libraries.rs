@@ -22,11 +22,11 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::{Quarantine, Suspect};
+use cirrus_routing::unexpected;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::Definitions;
-use crate::routing::unexpected;
 
 impl Definitions {
     /// Stores a source as the next version of its library, and activates it unless the request says otherwise. Afterwards, this node lints
@@ -34,7 +34,7 @@ impl Definitions {
     /// the upload fail, and gives the same warnings if the upload is repeated.
     ///
     /// # Errors
-    /// LIBRARY_INVALID, LIBRARY_TOO_LARGE, and those of [`Router::command`](crate::Router::command).
+    /// LIBRARY_INVALID, LIBRARY_TOO_LARGE, and those of [`Router::command`](cirrus_routing::Router::command).
     pub async fn upload_library(
         &self,
         request: UploadLibraryRequest,
@@ -70,7 +70,7 @@ impl Definitions {
     /// Makes a version the active one, or the canary, which runs only a share of the calls.
     ///
     /// # Errors
-    /// LIBRARY_NOT_FOUND, and those of [`Router::command`](crate::Router::command).
+    /// LIBRARY_NOT_FOUND, and those of [`Router::command`](cirrus_routing::Router::command).
     pub async fn activate_library(
         &self,
         request: ActivateLibraryRequest,
@@ -85,7 +85,7 @@ impl Definitions {
     /// Undoes the last activation.
     ///
     /// # Errors
-    /// LIBRARY_NOT_FOUND, NOTHING_TO_ROLL_BACK, and those of [`Router::command`](crate::Router::command).
+    /// LIBRARY_NOT_FOUND, NOTHING_TO_ROLL_BACK, and those of [`Router::command`](cirrus_routing::Router::command).
     pub async fn rollback_library(
         &self,
         request: RollbackLibraryRequest,
@@ -100,7 +100,7 @@ impl Definitions {
     /// Limits the resources that a library's calls may use on each node.
     ///
     /// # Errors
-    /// LIBRARY_NOT_FOUND, and those of [`Router::command`](crate::Router::command).
+    /// LIBRARY_NOT_FOUND, and those of [`Router::command`](cirrus_routing::Router::command).
     pub async fn set_library_limits(
         &self,
         request: SetLibraryLimitsRequest,
@@ -115,7 +115,7 @@ impl Definitions {
     /// Removes a version or a whole library.
     ///
     /// # Errors
-    /// LIBRARY_IN_USE, and those of [`Router::command`](crate::Router::command).
+    /// LIBRARY_IN_USE, and those of [`Router::command`](cirrus_routing::Router::command).
     pub async fn delete_library(
         &self,
         request: DeleteLibraryRequest,
@@ -130,7 +130,7 @@ impl Definitions {
     /// Returns all libraries.
     ///
     /// # Errors
-    /// Those of [`Router::query`](crate::Router::query).
+    /// Those of [`Router::query`](cirrus_routing::Router::query).
     pub async fn list_libraries(
         &self,
         _: ListLibrariesRequest,
@@ -145,7 +145,7 @@ impl Definitions {
     /// Returns a library with its source.
     ///
     /// # Errors
-    /// LIBRARY_NOT_FOUND, and those of [`Router::query`](crate::Router::query).
+    /// LIBRARY_NOT_FOUND, and those of [`Router::query`](cirrus_routing::Router::query).
     pub async fn get_library(
         &self,
         request: GetLibraryRequest,
@@ -160,7 +160,7 @@ impl Definitions {
     /// Returns every version of a library, and the history of its activations.
     ///
     /// # Errors
-    /// LIBRARY_NOT_FOUND, and those of [`Router::query`](crate::Router::query).
+    /// LIBRARY_NOT_FOUND, and those of [`Router::query`](cirrus_routing::Router::query).
     pub async fn list_library_versions(
         &self,
         request: ListLibraryVersionsRequest,

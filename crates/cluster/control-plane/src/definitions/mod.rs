@@ -10,10 +10,7 @@ use std::sync::Arc;
 
 use cirrus_evaluator::Evaluators;
 use cirrus_quarantine::Quarantine;
-
-use crate::databases::Databases;
-use crate::routing::Router;
-use crate::view::ClusterView;
+use cirrus_routing::{ClusterView, Databases, Router};
 
 /// Serves the requests about libraries, schemas and schedules.
 pub struct Definitions {

@@ -11,23 +11,22 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::catalog;
+use cirrus_catalog as catalog;
 use cirrus_kv::schedules;
 use cirrus_limiter::{Limiter, Tenant};
+use cirrus_platform::tasks::{Cadence, Next, Task, log_failure};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, RunSchedule, ScheduleTurn, reply};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Schedule, SlotRange};
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::{Replication, Shard};
+use cirrus_routing::{ClusterView, Router};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
 use super::schedule_metrics;
 use super::schedule_metrics::ScheduleMetrics;
-use crate::routing::Router;
-use crate::tasks::{Cadence, Next, Task, log_failure};
-use crate::view::ClusterView;
 
 /// Maximum time until a schedule is checked again, in case a clock was changed.
 const CHECK_PAUSE_MAX: Duration = Duration::from_secs(1);

@@ -18,11 +18,10 @@ use cirrus_proto::v1::{
     Schedule, ScheduleProcedureRequest, ScheduleProcedureResponse, ScheduleStatus, SlotRange,
 };
 use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_routing::{shard_of_command, unexpected};
 use tokio::time::Instant;
 
 use super::Definitions;
-use crate::routing::command_shard::shard_of_command;
-use crate::routing::unexpected;
 
 /// How long to wait for each shard when schedules are listed.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,7 +34,7 @@ impl Definitions {
     ///
     /// # Errors
     /// INVALID_FIELD, LIBRARY_NOT_FOUND, FUNCTION_NOT_FOUND, SCHEDULE_EXISTS, SCHEDULES_FULL, CROSS_SHARD before feature level 3, and those
-    /// of [`Router::command`](crate::Router::command).
+    /// of [`Router::command`](cirrus_routing::Router::command).
     pub async fn schedule_procedure(
         &self,
         request: ScheduleProcedureRequest,
@@ -58,7 +57,7 @@ impl Definitions {
     /// Deletes a schedule, and waits until it can no longer run.
     ///
     /// # Errors
-    /// INVALID_FIELD, and those of [`Router::command`](crate::Router::command).
+    /// INVALID_FIELD, and those of [`Router::command`](cirrus_routing::Router::command).
     pub async fn delete_schedule(
         &self,
         request: DeleteScheduleRequest,
@@ -111,7 +110,7 @@ impl Definitions {
     /// Returns every schedule, with its progress if its shard reports the progress before the deadline.
     ///
     /// # Errors
-    /// Those of [`Router::query`](crate::Router::query), for the catalog.
+    /// Those of [`Router::query`](cirrus_routing::Router::query), for the catalog.
     pub async fn list_schedules(
         &self,
         _: ListSchedulesRequest,

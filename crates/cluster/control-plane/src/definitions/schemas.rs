@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_evaluator::catalog::offers_dbfile;
+use cirrus_catalog::offers_dbfile;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, query, query_result, reply};
 use cirrus_proto::v1::{
@@ -15,11 +15,11 @@ use cirrus_proto::v1::{
     SqlVersionCount,
 };
 use cirrus_proto::{Failure, Principal, Reason};
+use cirrus_routing::unexpected;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::Definitions;
-use crate::routing::unexpected;
 
 /// Maximum number of failures that a schema's status lists.
 const FAILURES_TOLD: usize = 100;
@@ -42,7 +42,7 @@ impl Definitions {
     /// Stores the next version of a dbname's schema.
     ///
     /// # Errors
-    /// SCHEMA_INVALID, INVALID_FIELD, and those of [`Router::command`](crate::Router::command).
+    /// SCHEMA_INVALID, INVALID_FIELD, and those of [`Router::command`](cirrus_routing::Router::command).
     pub async fn put_schema(
         &self,
         request: SqlPutSchemaRequest,
@@ -61,7 +61,7 @@ impl Definitions {
     /// Returns the schema of a dbname.
     ///
     /// # Errors
-    /// SCHEMA_NOT_FOUND, and those of [`Router::query`](crate::Router::query).
+    /// SCHEMA_NOT_FOUND, and those of [`Router::query`](cirrus_routing::Router::query).
     pub async fn get_schema(
         &self,
         request: SqlGetSchemaRequest,
@@ -76,7 +76,7 @@ impl Definitions {
     /// Returns all schemas without their DDL.
     ///
     /// # Errors
-    /// Those of [`Router::query`](crate::Router::query).
+    /// Those of [`Router::query`](cirrus_routing::Router::query).
     pub async fn list_schemas(
         &self,
         _: SqlListSchemasRequest,
@@ -91,7 +91,7 @@ impl Definitions {
     /// Counts a dbname's databases by schema version. To do so, every shard reads the entries of all its databases.
     ///
     /// # Errors
-    /// SCHEMA_NOT_FOUND, and those of [`Router::query`](crate::Router::query).
+    /// SCHEMA_NOT_FOUND, and those of [`Router::query`](cirrus_routing::Router::query).
     pub async fn schema_status(
         &self,
         request: SqlSchemaStatusRequest,
@@ -138,7 +138,7 @@ impl Definitions {
     /// per page, and stops if it returns false.
     ///
     /// # Errors
-    /// SCHEMA_NOT_FOUND, and those of [`Router::query`](crate::Router::query). A database whose upgrade fails is only counted, and the
+    /// SCHEMA_NOT_FOUND, and those of [`Router::query`](cirrus_routing::Router::query). A database whose upgrade fails is only counted, and the
     /// failure is recorded in the database's entry.
     pub async fn migrate_databases(
         &self,
@@ -195,7 +195,7 @@ impl Definitions {
     /// Sets which dbfiles clients may use through SPHiveDB's protocol. A dbfile is the number in a database's name.
     ///
     /// # Errors
-    /// Those of [`Router::command`](crate::Router::command).
+    /// Those of [`Router::command`](cirrus_routing::Router::command).
     pub async fn put_sphivedb_settings(
         &self,
         request: SqlPutSphivedbSettingsRequest,
@@ -211,7 +211,7 @@ impl Definitions {
     /// of the catalog does not allow both, asks the catalog's leader, whose copy may be newer.
     ///
     /// # Errors
-    /// Those of [`Router::query`](crate::Router::query).
+    /// Those of [`Router::query`](cirrus_routing::Router::query).
     pub async fn sphivedb_offers(&self, dbfile: u32, dbname: &str, deadline: Instant) -> Result<(bool, bool), Failure> {
         let here = self.evaluators.sphivedb_offers(dbfile, dbname);
         if here == Ok((true, true)) {

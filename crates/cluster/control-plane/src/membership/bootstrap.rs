@@ -14,7 +14,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::catalog;
+use cirrus_catalog as catalog;
+use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::{GreetRequest, JoinRequest, JoinResponse, NodeIdentity};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, counted, feature_level};
 use cirrus_replication::Node;
@@ -25,7 +26,6 @@ use super::Membership;
 use super::discovery::Discovery;
 use super::founding::OPENED_AT_ONCE;
 use super::registrar::{COMMAND_TIMEOUT, GREET_TIMEOUT, HOLDER_ANSWERS, TAKEN_ID};
-use crate::tasks::{Cadence, Next, Task};
 
 /// How long a node keeps trying to join while its id seems to be in use. The id may belong to an earlier process of this node: after that
 /// process was killed, the cluster may need a few seconds to notice.

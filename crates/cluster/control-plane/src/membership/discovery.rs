@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use cirrus_proto::internal::v1::{GreetRequest, GreetResponse};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Node;
+use cirrus_routing::PeerClient;
 
 use super::registrar::{GREET_TIMEOUT, greeted};
-use crate::peers::PeerClient;
 
 /// The answer from each address.
 pub(super) struct Discovery(Vec<(String, Result<GreetResponse, Failure>)>);

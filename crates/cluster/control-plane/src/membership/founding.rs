@@ -8,7 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::catalog;
+use cirrus_catalog as catalog;
+use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, CreateCluster, Founding, GreetRequest};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
@@ -18,7 +19,6 @@ use tokio::time::Instant;
 
 use super::Membership;
 use crate::planning::first_voters_max;
-use crate::tasks::{Cadence, Next, Task};
 
 const GREET_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);

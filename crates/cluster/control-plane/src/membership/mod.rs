@@ -11,16 +11,15 @@ pub(crate) mod registrar;
 
 use std::sync::Arc;
 
+use cirrus_platform::tasks::Tasks;
 use cirrus_proto::internal::v1::{GreetRequest, GreetResponse};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Replication;
+use cirrus_routing::{ClusterView, PeerClient};
 use parking_lot::Mutex;
 
 use self::registrar::Registrar;
 use crate::identity::IdentityFile;
-use crate::peers::PeerClient;
-use crate::tasks::Tasks;
-use crate::view::ClusterView;
 
 /// What a node's certificate says about the cluster that it may create.
 pub trait CertifiedCluster: Send + Sync {

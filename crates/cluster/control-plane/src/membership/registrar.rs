@@ -7,12 +7,10 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, GreetRequest, GreetResponse, JoinRequest, JoinResponse, RegisterNode};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::{Node, Replication};
+use cirrus_routing::{ClusterView, PeerClient, Router};
 use tokio::time::Instant;
 
-use crate::peers::PeerClient;
-use crate::routing::Router;
 use crate::status::survey::Surveyor;
-use crate::view::ClusterView;
 use crate::wording::named_shards;
 
 /// The metadata field in which a failure names the node id that is already taken.

@@ -6,21 +6,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::catalog;
+use cirrus_catalog as catalog;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ChangeLayout, Command, StoredLayout};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
 use cirrus_replication::Replication;
+use cirrus_routing::{ClusterView, Router};
 use tokio::time::Instant;
 
 use super::nodes::{EXPECTED_NODES_MAX, check_address};
 use super::settings::VERSIONS_KEPT;
 use crate::catalog_watcher::CatalogWatcher;
 use crate::planning::{Draft, SPLIT_REASON_BYTES_MAX, check_zone};
-use crate::routing::Router;
 use crate::status::survey::Surveyor;
-use crate::view::ClusterView;
 
 const BRANCH_BYTES_MAX: usize = 16 * 1024;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

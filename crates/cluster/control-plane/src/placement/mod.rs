@@ -16,7 +16,7 @@ mod settings;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::catalog;
+use cirrus_catalog as catalog;
 use cirrus_proto::v1::{FinalizeUpgradeRequest, FinalizeUpgradeResponse, ListEventsRequest, ListEventsResponse};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
 use cirrus_replication::Replication;
@@ -26,7 +26,7 @@ use self::layout_editor::LayoutEditor;
 pub(crate) use self::nodes::check_address;
 use crate::planning::default_leader;
 use crate::status::survey::{Surveyor, no_catalog};
-use crate::view::ClusterView;
+use cirrus_routing::ClusterView;
 
 /// Serves operators' requests about nodes, moves, splits, settings and upgrades.
 pub struct Placement {

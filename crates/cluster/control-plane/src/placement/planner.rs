@@ -4,19 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::catalog;
+use cirrus_catalog as catalog;
+use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::v1::NodeDetails;
 use cirrus_proto::{CATALOG_SHARD, Failure, feature_level};
 use cirrus_replication::Replication;
+use cirrus_routing::{ClusterView, Router};
 use tokio::time::Instant;
 
 use super::layout_editor::LayoutEditor;
 use crate::catalog_watcher::CatalogWatcher;
 use crate::planning::Draft;
-use crate::routing::Router;
 use crate::status::survey::Surveyor;
-use crate::tasks::{Cadence, Next, Task};
-use crate::view::ClusterView;
 
 /// The time between two surveys while nothing moves, and the catalog does not change.
 const QUIET_INTERVAL: Duration = Duration::from_secs(2);

@@ -5,18 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::ShardHead;
+use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, RequireCatalog, SplitShard};
 use cirrus_proto::{Failure, feature_level};
 use cirrus_replication::{MemoryView, Replication, Shard, ShardReport, StateView};
+use cirrus_routing::{CatalogSnapshot, ClusterView, Router};
 use tokio::time::Instant;
 
 use super::hand_overs::FailedHandOvers;
 use crate::planning::steps::{Goal, Step, Surroundings, next_step};
-use crate::routing::Router;
-use crate::tasks::{Cadence, Next, Task};
-use crate::view::{CatalogSnapshot, ClusterView};
 
 /// While nothing changes, a sleeping shard is only checked at one of this many rounds.
 const SLEEPING_ROUNDS: u64 = 10;

@@ -7,7 +7,6 @@ mod departures;
 mod forecast;
 mod leaders;
 mod moves;
-mod schedules;
 mod splits;
 pub(crate) mod steps;
 #[cfg(test)]
@@ -23,8 +22,8 @@ use cirrus_proto::settings::{MOVES_MAX, REPLACE_AFTER_SECONDS};
 use cirrus_proto::v1::{Move, NodeState, SlotRange};
 
 pub(crate) use self::departures::Departure;
-pub(crate) use self::schedules::SpreadSchedule;
 pub(crate) use self::splits::SPLIT_REASON_BYTES_MAX;
+pub(crate) use cirrus_routing::SpreadSchedule;
 
 /// Maximum number of the catalog's voters.
 const CATALOG_VOTERS_MAX: usize = 5;

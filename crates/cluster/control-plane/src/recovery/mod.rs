@@ -21,14 +21,13 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::v1::{RecoverRequest, RecoverResponse, ShardRecovery};
 use cirrus_proto::{Advice, CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::{Recipient, Replication};
+use cirrus_routing::{ClusterView, Router};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use self::peers::RecoveryPeers;
 use self::reconciliation::{Heads, Reconciliation};
 use crate::placement::layout_editor::LayoutEditor;
-use crate::routing::Router;
-use crate::view::ClusterView;
 use crate::wording::{listed, named_shards};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);

@@ -9,14 +9,11 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::{Recipient, Replication};
+use cirrus_routing::{ClusterView, PeerClient, REQUEST_TIMEOUT, Router};
 use tokio::time::Instant;
 
 use super::{ANSWER_TIMEOUT, PAUSE, refused};
-use crate::peers::PeerClient;
 use crate::placement::layout_editor::LayoutEditor;
-use crate::replicas::reader::REQUEST_TIMEOUT;
-use crate::routing::Router;
-use crate::view::ClusterView;
 
 /// Both ends of the requests between nodes during a recovery.
 pub struct RecoveryPeers {

@@ -14,13 +14,11 @@ use std::sync::Arc;
 use cirrus_proto::internal::v1::{OwnSlots, RequireCatalog, Survivor, recovery_request};
 use cirrus_proto::v1::Split;
 use cirrus_proto::{Failure, Reason, ShardMap};
+use cirrus_routing::{ClusterView, ReplicaReader, Router};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::peers::RecoveryPeers;
-use crate::replicas::reader::ReplicaReader;
-use crate::routing::Router;
-use crate::view::ClusterView;
 
 /// What the data shards' replicas know.
 #[derive(Default)]

@@ -7,13 +7,12 @@ use std::sync::Arc;
 
 use cirrus_proto::v1::Origin;
 use cirrus_proto::{Failure, Reason, time_with_ms};
+use cirrus_routing::{ClusterView, REQUEST_TIMEOUT};
 use tokio::time::Instant;
 
 use super::peers::RecoveryPeers;
 use crate::placement::layout_editor::LayoutEditor;
-use crate::replicas::reader::REQUEST_TIMEOUT;
 use crate::status::survey::Surveyor;
-use crate::view::ClusterView;
 
 /// The lock that a restore holds on the whole cluster.
 pub struct RestoreLock {

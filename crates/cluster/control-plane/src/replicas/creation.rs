@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_platform::tasks::Tasks;
 use cirrus_proto::v1::NodeDetails;
 use cirrus_replication::{Replication, WantedReplica};
+use cirrus_routing::Router;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::health::HealthSource;
-use crate::routing::Router;
-use crate::tasks::Tasks;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How long a failure is reported. Only another attempt can show that its cause is gone.

@@ -4,16 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::{Transaction, evaluate};
+use cirrus_platform::tasks::{Cadence, Next, Task, log_failure};
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, SweepExpired, reply};
 use cirrus_proto::limits::Limits;
 use cirrus_replication::{Replication, Shard};
+use cirrus_routing::ClusterView;
 use tokio::time::Instant;
-
-use crate::tasks::{Cadence, Next, Task, log_failure};
-use crate::view::ClusterView;
 
 /// A sleeping shard is only checked at one of this many rounds. Reads hide its expired values all the same.
 const SLEEPING_ROUNDS: u64 = 6;

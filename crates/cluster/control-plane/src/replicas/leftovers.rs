@@ -5,16 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::Transaction;
+use cirrus_platform::tasks::{Cadence, Next, Task, log_failure, throttle};
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Done};
 use cirrus_replication::{Replication, Shard};
+use cirrus_routing::{ClusterView, Router};
 use tokio::time::Instant;
-
-use crate::routing::Router;
-use crate::tasks::{Cadence, Next, Task, log_failure, throttle};
-use crate::view::ClusterView;
 
 /// The longest pause between two steps of a sweep.
 const PAUSE_MAX: Duration = Duration::from_secs(1);

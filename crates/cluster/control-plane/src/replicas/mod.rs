@@ -10,7 +10,6 @@
 pub(crate) mod creation;
 pub(crate) mod expiry;
 pub(crate) mod leftovers;
-pub(crate) mod reader;
 pub(crate) mod removal;
 pub(crate) mod split_reasons;
 pub(crate) mod trends;

@@ -2,12 +2,10 @@
 
 use std::sync::Arc;
 
+use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::Replication;
-
-use crate::peers::PeerClient;
-use crate::tasks::{Cadence, Next, Task};
-use crate::view::ClusterView;
+use cirrus_routing::{ClusterView, PeerClient};
 
 /// The task that deletes replicas which have moved away.
 pub struct ReplicaRemoval {

@@ -8,18 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::{ShardHead, Transaction, split};
+use cirrus_platform::tasks::{Cadence, Next, Task, Tasks, throttle};
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{StatePosition, StoredLayout};
 use cirrus_proto::settings::{SHARDS_PER_NODE, SPLIT_BUSY_PERCENT};
 use cirrus_proto::v1::SlotRange;
 use cirrus_replication::{Replication, Shard};
+use cirrus_routing::{ClusterView, Router};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::routing::Router;
-use crate::tasks::{Cadence, Next, Task, Tasks, throttle};
-use crate::view::ClusterView;
 
 /// The longest pause between two steps of a measurement.
 const PAUSE_MAX: Duration = Duration::from_secs(5);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::NodeDetails;
@@ -10,14 +11,13 @@ use cirrus_replication::{ReadDiskUsage, Replication};
 use parking_lot::Mutex;
 
 use crate::health::HealthSource;
-use crate::tasks::{Cadence, Next, Task};
 
 /// A load is averaged over about this many ticks, which are five minutes.
 const LOAD_TICKS: f64 = 60.0;
 /// A forecast looks back for up to an hour. It needs ten minutes, since compactions make the free space vary.
 const DISK_TICKS: std::ops::Range<usize> = 120..720;
 
-/// The load of this node's replicas, and how fast its disk fills. As a task, it takes the measurements.
+/// The load of this node's replicas, and how fast its disk fills.
 pub struct Trends {
     read_usage: ReadDiskUsage,
     replication: Arc<Replication>,
@@ -35,21 +35,25 @@ impl Trends {
     }
 }
 
-impl Task for Arc<Trends> {
+/// Takes the measurements for the trends.
+pub struct TrendSampler(pub Arc<Trends>);
+
+impl Task for TrendSampler {
     const NAME: &str = "measuring the load and the disk";
     const CADENCE: Cadence = Cadence::every_ms(5000).at_once();
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let voters = self
+        let TrendSampler(trends) = self;
+        let voters = trends
             .replication
             .shards()
             .into_values()
             .filter(|shard| shard.is_established() && shard.leader().borrow().leader.is_some());
-        self.samples.lock().note_applied(voters.map(|shard| (shard.id(), shard.applied_next())));
-        let read_usage = self.read_usage.clone();
+        trends.samples.lock().note_applied(voters.map(|shard| (shard.id(), shard.applied_next())));
+        let read_usage = trends.read_usage.clone();
         if let Ok(Some(usage)) = threads::spawn_blocking(move || read_usage()).await {
             metrics::gauge!("cirrus_disk_size_bytes").set(usage.total as f64);
-            let mut samples = self.samples.lock();
+            let mut samples = trends.samples.lock();
             samples.disk_total_bytes = usage.total;
             samples.note_free(usage.free);
         }
@@ -95,7 +99,7 @@ impl Samples {
 
     fn disk_full_in_seconds(&self) -> Option<u64> {
         let used = self.free_bytes.front()?.checked_sub(self.disk_free_bytes())?;
-        let seconds = (self.free_bytes.len() - 1) as f64 * <Arc<Trends>>::CADENCE.period().as_secs_f64();
+        let seconds = (self.free_bytes.len() - 1) as f64 * TrendSampler::CADENCE.period().as_secs_f64();
         (used > 0 && self.free_bytes.len() >= DISK_TICKS.start)
             .then(|| (self.disk_free_bytes() as f64 / used as f64 * seconds).ceil() as u64)
     }
@@ -112,7 +116,7 @@ impl Samples {
             let Some(before) = self.loads.get(&shard_id) else {
                 return (shard_id, Load { applied, entries_per_second: 0.0, ticks: 0.0 });
             };
-            let latest = applied.saturating_sub(before.applied) as f64 / <Arc<Trends>>::CADENCE.period().as_secs_f64();
+            let latest = applied.saturating_sub(before.applied) as f64 / TrendSampler::CADENCE.period().as_secs_f64();
             let ticks = (before.ticks + 1.0).min(LOAD_TICKS);
             (
                 shard_id,

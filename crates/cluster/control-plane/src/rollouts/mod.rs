@@ -5,7 +5,7 @@ pub(crate) mod runner;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_evaluator::catalog::is_unchanged;
+use cirrus_catalog::is_unchanged;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Query, SqlTryUpgrade, query, query_result, reply};
@@ -15,14 +15,12 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Principal, Reason, feature_level};
 use cirrus_quarantine::Suspect;
+use cirrus_routing::{ClusterView, Databases, Router, unexpected};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use crate::databases::Databases;
 use crate::definitions::Definitions;
 use crate::definitions::schemas::of_dbname;
-use crate::routing::{Router, unexpected};
-use crate::view::ClusterView;
 
 const SAMPLE_DEFAULT: u32 = 100;
 const SAMPLE_MAX: u32 = 1000;

@@ -4,20 +4,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::catalog::running_rollouts;
+use cirrus_catalog::running_rollouts;
+use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{SqlAdvanceRollout, StoredRollout};
 use cirrus_proto::v1::{SlotRange, SqlDatabase, SqlListRequest};
 use cirrus_proto::{Advice, CATALOG_SHARD, Failure, Principal, Reason};
 use cirrus_replication::Replication;
+use cirrus_routing::{Databases, Router};
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::databases::Databases;
 use crate::definitions::schemas::of_dbname;
-use crate::routing::Router;
-use crate::tasks::{Cadence, Next, Task};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// One upgrade after another reaches about this rate. A higher one needs several at once.

@@ -3,13 +3,11 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::Replication;
+use cirrus_routing::{ClusterView, Router};
 use metrics::Unit;
-
-use crate::routing::Router;
-use crate::tasks::{Cadence, Next, Task};
-use crate::view::ClusterView;
 
 /// Describes the metrics of this module.
 fn describe() {

@@ -15,13 +15,12 @@ use std::time::Duration;
 use cirrus_proto::v1::{HotUser, NodeDetails, NodeStatus, ShardStatus, SlotRange, StatusResponse};
 use cirrus_proto::{CATALOG_SHARD, feature_level};
 use cirrus_replication::{Replication, Shard};
+use cirrus_routing::{ClusterView, Router};
 use nix::time::{ClockId, clock_gettime};
 
 use crate::health::HealthSource;
 use crate::replicas::split_reasons::SplitReasons;
 use crate::replicas::trends::Trends;
-use crate::routing::Router;
-use crate::view::ClusterView;
 
 /// Maximum number of hot users that the status names for each shard.
 const HOT_USERS_MAX: usize = 5;

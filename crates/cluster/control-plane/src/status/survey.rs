@@ -9,15 +9,14 @@ use cirrus_proto::internal::v1::{GreetRequest, Greeting};
 use cirrus_proto::v1::{GetMetricsRequest, GetMetricsResponse, NodeStatus, ShardStatus, StatusResponse, StatusScope};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
 use cirrus_replication::Replication;
+use cirrus_routing::{ClusterView, PeerClient};
 use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::LocalStatus;
 use super::warnings::{has_hung_disk, warnings};
 use crate::catalog_watcher::CatalogWatcher;
-use crate::peers::PeerClient;
 use crate::planning::{Draft, NodeFacts, Observed, ShardFacts, SpreadSchedule};
-use crate::view::ClusterView;
 
 /// How long to wait for a node. A client's attempt takes up to two seconds, and must have time left to act on the answers.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(800);

@@ -15,12 +15,10 @@ use cirrus_proto::v1::{
     ChangeTimersRequest, ChangeTimersResponse, ListTimersRequest, ListTimersResponse, ReadConsistency, SlotRange, Timer,
 };
 use cirrus_proto::{Failure, feature_level};
+use cirrus_routing::{ClusterView, Router, unexpected};
 use futures::{StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use tokio::time::Instant;
-
-use crate::routing::{Router, unexpected};
-use crate::view::ClusterView;
 
 /// Maximum number of shards or users that one request asks at once.
 const ASKED_AT_ONCE: usize = 32;

@@ -7,15 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::{Replication, TIMER_NOTICE_MS};
+use cirrus_routing::{ClusterView, Router};
 use tokio::task::{Id, JoinSet};
 use tokio::time::Instant;
 
 use super::worker::{self, Worker};
-use crate::routing::Router;
-use crate::tasks::{Cadence, Next, Task};
-use crate::view::ClusterView;
 
 /// The task that runs the due timers and messages of the shards that this node leads.
 pub struct TimerRunner {

@@ -15,12 +15,14 @@ use cirrus_kv::Transaction;
 use cirrus_kv::tables::timer_keys::record_key;
 use cirrus_kv::timers::DueScan;
 use cirrus_limiter::{Limiter, Permit, Tenant};
+use cirrus_platform::tasks::log_failure;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Done, RunTimer, TimerOutcome, TimerTurn, reply};
 use cirrus_proto::v1::TimerId;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
+use cirrus_routing::{ClusterView, Router, unexpected};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
@@ -28,9 +30,6 @@ use metrics::Unit;
 use tokio::time::Instant;
 
 use super::time_slices::{TimeSlices, averaged};
-use crate::routing::{Router, unexpected};
-use crate::tasks::log_failure;
-use crate::view::ClusterView;
 
 const ROUND_TIME: Duration = Duration::from_millis(20);
 const ROUND_COMMANDS_MAX: u128 = 256;

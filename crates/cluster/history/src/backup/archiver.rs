@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_archive::{Archive, Stores, end_of};
-use cirrus_control_plane::{ArchiveProbe, ClusterView, HealthSource, PeerClient, REQUEST_TIMEOUT};
+use cirrus_control_plane::{ArchiveProbe, HealthSource};
 use cirrus_kv::archiving;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
@@ -17,6 +17,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::v1::NodeDetails;
 use cirrus_proto::{Advice, CATALOG_SHARD, Failure, Reason, time_with_ms};
 use cirrus_replication::{Node, Replication, Shard, StateView};
+use cirrus_routing::{ClusterView, PeerClient, REQUEST_TIMEOUT};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;

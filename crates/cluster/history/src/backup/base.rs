@@ -7,13 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_control_plane::{Cadence, ClusterView, Next, Task, read_page};
 use cirrus_kv::tables;
+use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::note_archive::Note;
 use cirrus_proto::internal::v1::{ArchivedLogProgress, BackupTarget, Base, ReadState, Table};
 use cirrus_proto::settings::BACKUP_MIB_PER_SECOND;
 use cirrus_replication::Shard;
+use cirrus_routing::{ClusterView, read_page};
 use tokio::time::Instant;
 
 use super::archiver::{Archiver, Archivers, note};

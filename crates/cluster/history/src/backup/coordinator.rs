@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_archive::end_of;
-use cirrus_control_plane::{Cadence, ClusterView, Next, REQUEST_TIMEOUT, Task};
+use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::{BackupTarget, Manifest, RunningBackup, ShardBackup};
 use cirrus_proto::settings::ARCHIVE_INTERVAL_MS;
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, ShardMap};
+use cirrus_routing::{ClusterView, REQUEST_TIMEOUT};
 use tokio::time::Instant;
 
 use super::archiver::{Archiver, Archivers, Reports};

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cirrus_archive::{Swap, usable_from_ms};
-use cirrus_control_plane::{ClusterView, REQUEST_TIMEOUT};
 use cirrus_proto::internal::v1::{ArchiveEnd, ArchiveGap, RunningBackup, ShardArchiving, ShardEnd};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, ShardMap};
 use cirrus_replication::Shard;
+use cirrus_routing::{ClusterView, REQUEST_TIMEOUT};
 use tokio::time::Instant;
 
 use super::archiver::{Archiver, Restorable};

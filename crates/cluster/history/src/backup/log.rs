@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_archive::{Archive, ArchivedLog, SEGMENT_BYTES, SegmentName};
-use cirrus_control_plane::{Cadence, ClusterView, Next, REQUEST_TIMEOUT, ReplicaReader, Router, Task};
+use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::note_archive::Note;
 use cirrus_proto::internal::v1::{
     ArchivedLogProgress, BackupTarget, Base, LogCursor, LogSegment, ShardArchiving, ShardBackup,
@@ -16,6 +16,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::settings::ARCHIVE_INTERVAL_MS;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
+use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, ReplicaReader, Router};
 use futures::StreamExt as _;
 use prost::Message as _;
 use tokio::sync::OnceCell;

@@ -23,12 +23,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_control_plane::{Cadence, ClusterView, Next, ReplicaReader, Router, Task, Tasks, log_failure};
 use cirrus_kv::archiving;
+use cirrus_platform::tasks::{Cadence, Next, Task, Tasks, log_failure};
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::BackupTarget;
 use cirrus_replication::{Shard, StateView};
+use cirrus_routing::{ClusterView, ReplicaReader, Router};
 use metrics::Unit;
 use tokio::time::Instant;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_archive::{Stores, normal_url};
-use cirrus_control_plane::{ClusterView, Router, Surveyor};
+use cirrus_control_plane::Surveyor;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ArchiveMarker, BackupTarget, ChangeBackups, Command, RunningBackup, StoredBackups};
 use cirrus_proto::v1::retention::Rule;
@@ -13,6 +13,7 @@ use cirrus_proto::v1::{
     ScheduleBackupsRequest, ScheduleBackupsResponse, StopBackupsRequest, StopBackupsResponse,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
+use cirrus_routing::{ClusterView, Router};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use cirrus_control_plane::ReplicaReader;
 use cirrus_proto::internal::v1::{LogCursor, LogSegment};
 use cirrus_proto::{Advice, Failure, Reason};
 use cirrus_replication::LogTail;
+use cirrus_routing::ReplicaReader;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -19,7 +19,6 @@ mod unsent;
 use std::sync::Arc;
 
 use cirrus_archive::included_by;
-use cirrus_control_plane::{ClusterView, ReplicaReader};
 use cirrus_encryption::Keys;
 use cirrus_proto::Failure;
 use cirrus_proto::cipher::Sealer as _;
@@ -27,6 +26,7 @@ use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{Blank, LogCursor};
 use cirrus_proto::v1::follow_request::Start;
 use cirrus_proto::v1::{FollowRequest, SlotRange};
+use cirrus_routing::{ClusterView, ReplicaReader};
 
 use self::filter::Filter;
 use self::subscription::{Beginning, HasRoom, Sources, Subscription};

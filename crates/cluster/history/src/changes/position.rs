@@ -2,10 +2,10 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use cirrus_control_plane::check_cursor;
 use cirrus_proto::internal::v1::{FollowPosition, LogCursor};
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason};
+use cirrus_routing::check_cursor;
 use prost::Message as _;
 
 /// Enough for the maximum number of shards.

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use cirrus_control_plane::{ClusterView, ReplicaReader};
 use cirrus_encryption::Keys;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::LogCursor;
 use cirrus_proto::v1::{Change, FollowResponse};
+use cirrus_routing::{ClusterView, ReplicaReader};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};

@@ -5,7 +5,6 @@ pub(crate) mod excerpt;
 use std::sync::Arc;
 
 use cirrus_archive::{Archive, base_of, end_of};
-use cirrus_control_plane::{ClusterView, ReplicaReader};
 use cirrus_encryption::Keys;
 use cirrus_evaluator::databases::{database_id, results, statements};
 use cirrus_kv::{View as _, check_key, named_database};
@@ -16,6 +15,7 @@ use cirrus_proto::v1::{
     HistoryGetRequest, HistoryGetResponse, HistoryQueryRequest, HistoryQueryResponse, Moment, SlotRange,
 };
 use cirrus_proto::{Failure, Reason, time_with_ms};
+use cirrus_routing::{ClusterView, ReplicaReader};
 use cirrus_sql::{Databases, Request};
 
 use self::excerpt::{Excerpt, live_value};

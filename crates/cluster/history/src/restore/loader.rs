@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_control_plane::{REQUEST_TIMEOUT, Router};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Effect, Load, reply};
 use cirrus_proto::v1::RequestId;
 use cirrus_proto::{Advice, Failure, ShardMap};
 use cirrus_replication::Executed;
+use cirrus_routing::{REQUEST_TIMEOUT, Router};
 use prost::Message as _;
 use tokio::time::Instant;
 

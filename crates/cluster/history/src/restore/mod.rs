@@ -18,9 +18,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use cirrus_archive::{ArchivedLog, Stores, base_of};
 use cirrus_auth::Policy;
-use cirrus_control_plane::{ClusterView, REQUEST_TIMEOUT, ReplicaReader, RestoreLock, Router};
+use cirrus_catalog as catalog;
+use cirrus_control_plane::RestoreLock;
 use cirrus_encryption::Keys;
-use cirrus_evaluator::catalog::{self};
 use cirrus_kv::tables::{self, Restore, UserData, is_definition};
 use cirrus_kv::{MemoryView, ShardHead, effect, restoring, revisions, schedules, sessions};
 use cirrus_proto::internal::v1::effect::Change;
@@ -29,6 +29,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::{ChangeAddress, Origin, RestoreRequest, SlotRange};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, ReplicaReader, Router};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;

@@ -1,12 +1,12 @@
 //! Counts the timers and messages that a restore has loaded, and pauses them if it is asked to. They may have run in the old cluster since.
 
 use bytes::Bytes;
-use cirrus_control_plane::ReplicaReader;
 use cirrus_encryption::Keys;
 use cirrus_kv::tables::timer_keys::{RECORDS, id_of_record};
 use cirrus_kv::{effect, timers};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{ReadState, Table};
+use cirrus_routing::ReplicaReader;
 
 use super::loader::Loader;
 

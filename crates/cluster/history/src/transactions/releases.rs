@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_control_plane::{ClusterView, REQUEST_TIMEOUT, ReplicaReader};
 use cirrus_kv::transactions::locks;
 use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::internal::v1::{ReadState, Table};
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, ReplicaReader};
 use tokio::time::Instant;
 
 use super::ledger::Ledger;

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_control_plane::ReplicaReader;
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{Blank, LogCursor};
 use cirrus_proto::v1::{RecoverResponse, RequestId, SlotRange, TornTransaction, TornTransactions};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, time_with_ms};
+use cirrus_routing::ReplicaReader;
 use tokio::time::Instant;
 
 use super::ledger::{commit_stored_by, one_slot};

@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_control_plane::{ClusterView, REQUEST_TIMEOUT, Router};
 use cirrus_encryption::Keys;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
@@ -25,6 +24,7 @@ use cirrus_proto::internal::v1::{Command, LogCursor, RestoreUser};
 use cirrus_proto::v1::{Moment, Partners, RestoreUsersRequest, RestoreUsersResponse, UserDifference, UserToRestore};
 use cirrus_proto::{Advice, Failure, Reason};
 use cirrus_quarantine::Quarantine;
+use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, Router};
 use cirrus_sql::DatabaseId;
 use tokio::sync::mpsc;
 use tokio::time::Instant;

@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use cirrus_auth::jwt::Provider;
 use cirrus_auth::{sha256, token, unauthenticated};
-use cirrus_control_plane::{ClusterView, LocalStatus};
+use cirrus_control_plane::LocalStatus;
 use cirrus_evaluator::{Evaluators, Rights};
 use cirrus_limiter::Tenant;
 use cirrus_proto::internal::v1::{Caller, CallerKind};
 use cirrus_proto::{Failure, Reason, TOKEN_PREFIX};
+use cirrus_routing::ClusterView;
 use cirrus_security_admin::{Records, Security, SecurityConfig};
 use cirrus_tls::{Certificate, Holder};
 use hashbrown::HashMap;

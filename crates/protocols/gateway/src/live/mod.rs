@@ -20,12 +20,12 @@ mod subscriber;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_control_plane::ClusterView;
 use cirrus_history::ChangeFeed;
 use cirrus_limiter::Limiter;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::{LiveQuery, SubscribeRequest, SubscribeResponse};
 use cirrus_proto::{Failure, feature_level};
+use cirrus_routing::ClusterView;
 use futures::stream::{self, BoxStream, SelectAll, StreamExt as _};
 
 use self::definition::Definition;

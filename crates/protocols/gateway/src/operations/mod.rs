@@ -11,8 +11,8 @@
 //! | `stream` | `Messages<Response>`. The metrics count the request once the stream is open |
 //! | `finite` | the same, but the stream counts itself when it ends |
 
-use cirrus_control_plane::Routed;
 use cirrus_proto::Failure;
+use cirrus_routing::Routed;
 
 use crate::authorization::Need;
 use crate::context::RequestContext;
@@ -71,7 +71,7 @@ macro_rules! operations {
                 self,
                 $gateway: &'a crate::gateway::Gateway,
                 $context: &'a crate::context::RequestContext,
-            ) -> impl Future<Output = Result<cirrus_control_plane::Routed<Self::Response>, cirrus_proto::Failure>> + Send {
+            ) -> impl Future<Output = Result<cirrus_routing::Routed<Self::Response>, cirrus_proto::Failure>> + Send {
                 let $message = self;
                 operations!(@future $shape $run)
             }
@@ -97,7 +97,7 @@ macro_rules! operations {
     // These operations are rare or slow. A boxed future is compiled here, and not again for each protocol (docs/decisions/0054).
     (@future $other:ident $run:expr) => {
         futures::FutureExt::boxed(async move {
-            Result::<_, cirrus_proto::Failure>::map($run, cirrus_control_plane::Routed::anywhere)
+            Result::<_, cirrus_proto::Failure>::map($run, cirrus_routing::Routed::anywhere)
         })
     };
 }

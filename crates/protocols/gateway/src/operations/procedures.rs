@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use cirrus_auth::Action;
-use cirrus_control_plane::Routed;
 use cirrus_kv::schedules;
 use cirrus_proto::internal::v1::{Command, command, query, query_result, reply};
 use cirrus_proto::{Failure, Reason, v1};
+use cirrus_routing::Routed;
 use tokio::time::Instant;
 
 use crate::authorization::Need;

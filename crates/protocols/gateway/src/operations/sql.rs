@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use cirrus_auth::{Action, Resource, needs};
-use cirrus_control_plane::Routed;
 use cirrus_evaluator::databases::result_sets;
 use cirrus_proto::internal::v1::{SqlExecute, command, query, query_result, reply};
 use cirrus_proto::{Failure, Principal, Reason, feature_level, v1};
+use cirrus_routing::Routed;
 use cirrus_sql::json_rpc::{Answer, Call, check_offered};
 use tokio::time::Instant;
 

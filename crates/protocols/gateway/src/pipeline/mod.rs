@@ -16,7 +16,6 @@ mod translate;
 use std::sync::Arc;
 
 use cirrus_auth::{Action, Resource};
-use cirrus_control_plane::Queued;
 use cirrus_evaluator::Turn;
 use cirrus_limiter::Permit;
 use cirrus_proto::internal::v1::{Caller, Command, Query, query, query_result, reply};
@@ -24,6 +23,7 @@ use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{PipelineRequest, PipelineResponse};
 use cirrus_proto::{Failure, Reason, ShardMap};
 use cirrus_replication::{PipelineId, Recipient};
+use cirrus_routing::Queued;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_auth::{Action, Resource, needs};
-use cirrus_control_plane::ClusterView;
 use cirrus_evaluator::Evaluators;
 use cirrus_history::{ChangeFeed, Subscription};
 use cirrus_limiter::Permit;
@@ -18,6 +17,7 @@ use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::follow_request::Start;
 use cirrus_proto::v1::{ChangedKey, FollowRequest, FollowResponse, SqlDatabase, WatchRequest, WatchResponse};
 use cirrus_proto::{Failure, Reason, routing};
+use cirrus_routing::ClusterView;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use tokio::time::Instant;

@@ -9,7 +9,6 @@ use std::time::Duration;
 use bytes::BytesMut;
 use cirrus_auth::needs::{self, Check};
 use cirrus_auth::{Action, Resource};
-use cirrus_control_plane::{Databases, Route};
 use cirrus_evaluator::{Evaluators, KillOnDrop, export_database};
 use cirrus_limiter::Permit;
 use cirrus_platform::threads;
@@ -20,6 +19,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Recipient, Shard};
+use cirrus_routing::{Databases, Route};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;

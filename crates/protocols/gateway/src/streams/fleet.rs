@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::{Resource, needs};
-use cirrus_control_plane::ClusterView;
 use cirrus_evaluator::KillOnDrop;
 use cirrus_evaluator::databases::{result_sets, results, statements};
 use cirrus_limiter::Permit;
@@ -14,6 +13,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::{SlotRange, SqlCell, SqlColumn, SqlQueryAllRequest, SqlQueryAllResponse, SqlResult, sql_cell};
 use cirrus_proto::{Advice, Failure, Reason, feature_level};
+use cirrus_routing::ClusterView;
 use cirrus_sql::{DatabaseId, Statement, Summary};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;

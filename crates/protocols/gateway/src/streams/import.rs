@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use cirrus_auth::{Action, needs};
-use cirrus_control_plane::Databases;
 use cirrus_evaluator::databases::database_id;
 use cirrus_limiter::Limiter;
 use cirrus_platform::threads;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlImportRequest, SqlImportResponse};
 use cirrus_proto::{Failure, Reason};
+use cirrus_routing::Databases;
 use futures::TryStreamExt as _;
 use tokio::time::{Instant, timeout_at};
 

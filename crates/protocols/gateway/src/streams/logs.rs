@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use cirrus_auth::{Action, Resource};
-use cirrus_control_plane::Calls;
 use cirrus_limiter::Permit;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{FollowLogsRequest, FollowLogsResponse, LogLevel};
+use cirrus_routing::Calls;
 use futures::stream;
 use tokio::sync::mpsc;
 

@@ -29,7 +29,7 @@ impl Plan {
     /// Validates a request. `last` is the highest id of a shard.
     pub(crate) fn of(request: VerifyRequest, last: u32) -> Result<Plan, Failure> {
         let shard_ids: Vec<u32> = match &request.shard_ids[..] {
-            [] => (cirrus_evaluator::catalog::CATALOG_SHARD..=last).collect(),
+            [] => (cirrus_catalog::CATALOG_SHARD..=last).collect(),
             some if some.len() > last as usize + 1 => {
                 let problem = format!("has {} ids, and the limit is {}, the number of shards", some.len(), last + 1);
                 return Err(Failure::invalid_field("shard_ids", problem));

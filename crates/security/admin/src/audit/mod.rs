@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::{Action, AuditLevel, Resource};
-use cirrus_control_plane::ClusterView;
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::{AuditEvent, FollowAuditRequest, FollowAuditResponse};
 use cirrus_proto::{Failure, Reason};
+use cirrus_routing::ClusterView;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Mutex, broadcast, mpsc};
 

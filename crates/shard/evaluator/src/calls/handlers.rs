@@ -3,13 +3,13 @@
 use std::fmt;
 use std::time::Duration;
 
+use cirrus_catalog::{self as catalog, CatalogHandle};
 use cirrus_lua::{Handlers, check_trigger};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::Trigger;
 use cirrus_proto::{Failure, Reason};
 
 use super::library_scope::LibraryScope;
-use crate::catalog::{self, CatalogHandle};
 
 /// The handlers in this node's catalog, as one running call may use them.
 pub(super) struct CatalogHandlers<'a> {

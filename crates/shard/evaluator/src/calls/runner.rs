@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_catalog::{CATALOG_WAIT, CatalogHandle, Found};
 use cirrus_kv::Transaction;
 use cirrus_kv::schedules::{Tick, call_at};
 use cirrus_kv::timers::{self, Timer};
@@ -31,7 +32,6 @@ use super::quick_procedures::QuickProcedures;
 use super::read_recorder::{ReadRecorder, Reads};
 use super::version_counts::VersionCounts;
 use crate::call_metrics::{CallMetrics, KnownProcedures};
-use crate::catalog::{CATALOG_WAIT, CatalogHandle, Found};
 use crate::databases::{CallDatabases, SqlCommands, database_message};
 use crate::governor::{Governor, is_refusal};
 use crate::quotas::{Shares, StoredBytes};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::{Transaction, evaluate_batch, named_database};
 use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{self as pb, reply};
@@ -19,7 +20,6 @@ use tokio::time::Instant;
 
 use super::messages::{self, database_id, import_part, results};
 use super::metrics::{Owner, RequestKind, Sizes, SqlMeters};
-use crate::catalog::{CATALOG_WAIT, CatalogHandle};
 use crate::sql_transactions::Gate;
 
 /// Where the databases' schemas come from.

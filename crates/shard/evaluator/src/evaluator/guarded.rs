@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use cirrus_auth::{Action, Resource, needs};
+use cirrus_catalog::CATALOG_WAIT;
 use cirrus_kv::{Cost, Transaction, describe};
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
@@ -10,7 +11,6 @@ use cirrus_proto::{Principal, Reason};
 use cirrus_replication::{Attempt, Deferral, Outcome, ThreadKind};
 
 use super::ShardEvaluator;
-use crate::catalog::CATALOG_WAIT;
 use crate::quotas::Claim;
 
 impl ShardEvaluator {

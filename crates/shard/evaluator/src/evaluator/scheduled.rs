@@ -1,5 +1,6 @@
 //! One turn of a schedule. If one of its calls (a tick) is due, runs it, and records the run in the same transaction.
 
+use cirrus_catalog::CATALOG_WAIT;
 use cirrus_kv::Transaction;
 use cirrus_kv::schedules::{self, Next, Tick};
 use cirrus_proto::Reason;
@@ -10,7 +11,6 @@ use cirrus_quarantine::{Code, Suspect};
 use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 
 use super::{ShardEvaluator, evaluated};
-use crate::catalog::CATALOG_WAIT;
 
 impl ShardEvaluator {
     /// Runs the schedule's due tick. If the schedule no longer exists and the request has `forget` set, deletes its progress.

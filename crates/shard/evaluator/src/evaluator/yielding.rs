@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_catalog::CatalogHandle;
 use cirrus_kv::{Transaction, has_sql};
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
@@ -16,7 +17,6 @@ use cirrus_sql::{DatabaseId, Prepared};
 use parking_lot::Mutex;
 
 use super::{ShardEvaluator, suspects};
-use crate::catalog::CatalogHandle;
 use crate::databases::{CallUpgrades, Schemas, SqlCommands, database_message};
 use crate::quotas::{Claim, Shares};
 

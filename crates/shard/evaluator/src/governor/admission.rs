@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use cirrus_catalog::CatalogHandle;
 use cirrus_kv::ShardHead;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::CallRequest;
@@ -10,7 +11,6 @@ use cirrus_replication::Shard;
 use tokio::time::Instant;
 
 use super::Governor;
-use crate::catalog::CatalogHandle;
 
 impl Governor {
     /// Checks whether a call may wait for its turn on this node. If that is uncertain, admits the call.

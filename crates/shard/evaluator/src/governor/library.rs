@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use cirrus_catalog::{Called, Terms};
 use tokio::time::Instant;
 
 use super::breaker::{Change, Ended, Suspension, SuspensionSettings};
 use super::procedure::{Breakers, Passes};
-use crate::catalog::{Called, Terms};
 use crate::token_bucket::TokenBucket;
 
 /// Maximum number of procedures that are tracked for one library.

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use cirrus_catalog::Called;
 use cirrus_lua::CallOutcome;
 use cirrus_proto::v1::SuspendedProcedure;
 use cirrus_proto::{Failure, Reason};
@@ -31,7 +32,6 @@ use self::breaker::{Change, Ended};
 use self::library::{Library, PROCEDURES_MAX, Refusal};
 use self::procedure::Passes;
 use crate::call_metrics::KnownProcedures;
-use crate::catalog::Called;
 
 pub use self::breaker::SuspensionSettings;
 

@@ -17,12 +17,12 @@ use std::collections::VecDeque;
 use std::hash::BuildHasher as _;
 use std::sync::LazyLock;
 
+use cirrus_catalog::Called;
 use cirrus_proto::Principal;
 use hashbrown::DefaultHashBuilder;
 use tokio::time::Instant;
 
 use super::breaker::{Breaker, Change, Ended, Pass, Suspension, SuspensionSettings};
-use crate::catalog::Called;
 
 /// Maximum number of users, and of callers, who are tracked for one procedure. A further one replaces the oldest.
 const SUSPECTS_MAX: usize = 64;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use cirrus_catalog::Called;
 use cirrus_proto::{Failure, Reason, counted};
 use cirrus_replication::wall_clock;
 
 use super::breaker::Suspension;
 use super::library::Refusal;
-use crate::catalog::Called;
 
 /// Retry delay if the maximum number of calls is already running. Most calls end within this time.
 const BUSY_DELAY: Duration = Duration::from_millis(20);

@@ -1,11 +1,11 @@
 #![allow(clippy::unwrap_used)]
+use cirrus_catalog::Terms;
 use cirrus_lua::CallResult;
 use cirrus_proto::Principal;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_replication::wall_clock;
 
 use super::*;
-use crate::catalog::Terms;
 
 fn limits(concurrency: u32, cpu_percent: u32, limited_at_ms: u64) -> Terms {
     Terms { activated_at_ms: 1, limited_at_ms, concurrency, cpu_percent }

@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::{View, named_database};
 use cirrus_proto::internal::v1::{Query, SqlShardList, SqlShardListResult, query, query_result};
 use cirrus_proto::limits::SqlLimits;
@@ -22,7 +23,6 @@ use super::fleet;
 use super::kill_on_drop::KillOnDrop;
 use super::outcome::SqlAttempt;
 use crate::calls::CallContext;
-use crate::catalog::{CATALOG_WAIT, CatalogHandle};
 use crate::databases::messages::{
     database_id, database_message, description_message, info_message, results, statements,
 };

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::{ShardHead, View, named_database};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{SqlShardQuery, SqlShardQueryResult, SqlTryUpgrade, SqlUserResult};
@@ -15,7 +16,6 @@ use cirrus_storage::ShardState;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use crate::catalog::{CATALOG_WAIT, CatalogHandle};
 use crate::databases::messages::{database_id, database_message, results, statements};
 
 /// A page ends at the first of these bounds, so that other reads get its thread, and its caller's share is checked again.

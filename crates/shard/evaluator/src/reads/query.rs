@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cirrus_auth::{Action, Resource, needs};
+use cirrus_catalog::{CATALOG_SHARD, Committed, libraries, schedules, schemas};
 use cirrus_kv::{ExpiryCheck, Source, View, describe_query, footprint_of_query, get, shard_scan, slots_of_query};
 use cirrus_proto::internal::v1::query::Kind;
 use cirrus_proto::internal::v1::{Query, QueryResult, ScheduleList, ScheduleProgressResult, query_result};
@@ -20,7 +21,6 @@ use super::calls::ReadCalls;
 use super::databases::SqlReads;
 use super::outcome::ReadOutcome;
 use super::timed::{ReadTime, Timed};
-use crate::catalog::{CATALOG_SHARD, Committed, libraries, schedules, schemas};
 use crate::pool::ReadPool;
 use crate::quotas::{Claim, Shares};
 use crate::rights::Rights;

@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::named_database;
 use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
@@ -14,7 +15,6 @@ use prost::Message as _;
 
 use super::databases::{check_user, staging_for_reads};
 use super::outcome::SqlAttempt;
-use crate::catalog::{CATALOG_WAIT, CatalogHandle};
 use crate::databases::messages::{column_message, database_id, row_message, statements};
 use crate::databases::metrics::{Owner, RequestKind, Sizes, SqlMeters};
 use crate::sql_transactions::LargeChanges;

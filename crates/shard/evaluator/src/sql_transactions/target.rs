@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::transactions::Footprint;
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_platform::threads;
@@ -19,7 +20,6 @@ use cirrus_sql::{DatabaseId, PendingChange, PrivateCopy, Schema};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use crate::catalog::{CATALOG_WAIT, CatalogHandle};
 use crate::databases::messages::database_message;
 use crate::pool::ReadPool;
 use crate::quotas::{Claim, Shares, StoredBytes};

@@ -270,7 +270,7 @@ impl Replication {
         self.restarts.failure().or_else(of_log)
     }
 
-    /// Serves a peer's link, a connection that begins with [`LINK_FIRST_BYTE`](crate::LINK_FIRST_BYTE), until it ends.
+    /// Serves a peer's link, a connection that begins with [`LINK_FIRST_BYTE`](cirrus_proto::LINK_FIRST_BYTE), until it ends.
     pub fn serve_link<S>(
         &self,
         stream: S,

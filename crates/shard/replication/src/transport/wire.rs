@@ -22,9 +22,6 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 /// message of its own, which must not exceed this limit, either.
 pub const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// First byte of a link's connection. HTTP connections never begin with it.
-pub const LINK_FIRST_BYTE: u8 = 0;
-
 const PREFACE: [u8; 8] = *b"\0CIRRUS2";
 const LENGTH_BYTES: usize = 4;
 /// Maximum size of an opening, in bytes. Most openings take only a few hundred.

@@ -24,7 +24,7 @@ pub(super) async fn plan(
             Err(error) if error.reason() == Some(Reason::SchemaNotFound) => SqlSchema::default(),
             Err(error) => return Err(error),
         };
-        let is_changed = !cirrus_evaluator::catalog::is_unchanged(&current, &request);
+        let is_changed = !cirrus_catalog::is_unchanged(&current, &request);
         planned.push(PlannedSchema { request, was: current.version, is_changed });
     }
     Ok(planned)

@@ -46,7 +46,7 @@ use crate::shard::Shard;
 use crate::shard::evaluator::{Attempt, Deferral, Evaluated, Evaluator, Outcome, ThreadKind};
 use crate::shard::mailbox::Executed;
 use crate::timing::Timing;
-use crate::transport::wire::{LINK_FIRST_BYTE, MESSAGE_BYTES_MAX};
+use crate::transport::wire::MESSAGE_BYTES_MAX;
 use gateway::Gateway;
 use service::NodeService;
 
@@ -339,7 +339,7 @@ impl TestNode {
                 open.spawn(async move {
                     let mut first = [1];
                     match stream.peek(&mut first).await {
-                        Ok(1) if first == [LINK_FIRST_BYTE] => links.serve_link(stream, None).await,
+                        Ok(1) if first == [cirrus_proto::LINK_FIRST_BYTE] => links.serve_link(stream, None).await,
                         Ok(_) => drop(requests.send(Ok::<_, std::io::Error>(stream)).await),
                         // The test has closed the gateway.
                         Err(_) => {}

@@ -1,0 +1,34 @@
+//! Brings a request to the node that can serve it: finds its shard and the shard's leader, and forwards it there.
+//!
+//! | module | part | what it does |
+//! | --- | --- | --- |
+//! | `calls`, `databases` | [`Calls`], [`Databases`] | requests that concern several nodes or shards, such as lists |
+//! | `replica_reader` | [`ReplicaReader`] | reads a shard's log and state from any replica |
+//! | `router` | [`Router`] | the shard map, leaders, forwarding and its retries |
+//! | `view` | [`ClusterView`] | what this node has read from the catalog |
+//! | `peers` | [`PeerClient`] | calls to other nodes |
+//!
+//! No part uses one in a row above it. `cirrus-control-plane` decides where shards belong, and keeps the view current.
+//!
+//! Invariant: a command is retried only if its failure proves that nothing happened, or if its request id prevents a second effect.
+//!
+//! Next stop on a request's path: `cirrus-replication`, whose executor calls `cirrus-evaluator`.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
+mod calls;
+mod databases;
+mod peers;
+mod replica_reader;
+mod router;
+mod spread_schedule;
+mod trace_context;
+mod view;
+
+pub use calls::Calls;
+pub use databases::Databases;
+pub use peers::PeerClient;
+pub use replica_reader::{REQUEST_TIMEOUT, ReplicaReader, check_cursor, read_page};
+pub use router::command_shard::shard_of_command;
+pub use router::{Queued, Route, Routed, Router, unexpected};
+pub use spread_schedule::SpreadSchedule;
+pub use view::{CatalogSnapshot, ClusterInfo, ClusterView};

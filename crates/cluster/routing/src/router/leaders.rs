@@ -1,0 +1,188 @@
+//! Finds a shard's leader, and waits for one while an election may be running.
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_replication::{LeaderView, Node, Recipient, Shard};
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::{Route, Router};
+
+/// How often a waiting request checks for a leader.
+const LEADER_POLL: Duration = Duration::from_millis(25);
+
+/// Leaders reported by other nodes. They count while this node has no replica of the shard, or its replica has not learned of a later term,
+/// for example because its disk does not respond.
+#[derive(Default)]
+pub(super) struct LeaderHints(parking_lot::Mutex<HashMap<u32, (u64, Recipient)>>);
+
+impl LeaderHints {
+    fn of(&self, shard_id: u32, term: u64) -> Option<Recipient> {
+        self.0.lock().get(&shard_id).filter(|(learned_in, _)| *learned_in == term).map(|(_, leader)| leader.clone())
+    }
+
+    /// Stores a shard's leader, and the term that this node knows. `None` removes the stored leader, which was wrong.
+    fn learn(&self, shard_id: u32, term: u64, leader: Option<Recipient>) {
+        match leader {
+            Some(leader) => self.0.lock().insert(shard_id, (term, leader)),
+            None => self.0.lock().remove(&shard_id),
+        };
+    }
+}
+
+impl Router {
+    /// Finds the node that serves a request to a shard: this node if `is_here` accepts its replica, or else, if `may_forward` is set, the
+    /// shard's leader. While an election may be running, waits for a leader until the deadline.
+    ///
+    /// # Errors
+    /// NOT_LEADER, NO_LEADER, SHUTTING_DOWN.
+    pub(crate) async fn route(
+        &self,
+        shard_id: u32,
+        deadline: Instant,
+        may_forward: bool,
+        is_here: impl Fn(&Shard) -> bool,
+    ) -> Result<Route, Failure> {
+        loop {
+            if let Some(shard) = self.replication.shard(shard_id).filter(|shard| is_here(shard)) {
+                return Ok(Route::Here(shard));
+            }
+            if !may_forward {
+                return Err(self.elsewhere(shard_id));
+            }
+            if let Some(leader) = self.remote_leader(shard_id) {
+                return Ok(Route::Leader(leader));
+            }
+            self.pause_before_retry(shard_id, self.elsewhere(shard_id), deadline, may_forward).await?;
+        }
+    }
+
+    /// Calls `ask` with a shard's leader, which may be this node. Waits for one during an election, and asks again if it was the wrong one.
+    pub async fn with_leader<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        shard_id: u32,
+        deadline: Instant,
+        ask: impl Fn(Recipient) -> F,
+    ) -> Result<T, Failure> {
+        loop {
+            let leader = match self.route(shard_id, deadline, true, Shard::leads).await? {
+                Route::Here(_) => self.replication.node().into(),
+                Route::Leader(leader) => leader,
+            };
+            match ask(leader).await {
+                Ok(answer) => return Ok(answer),
+                Err(failure) => self.pause_before_retry(shard_id, failure, deadline, true).await?,
+            }
+        }
+    }
+
+    /// Pauses before a retry if the failed attempt had no effect and the shard may soon have a leader. Otherwise returns the failure.
+    pub(crate) fn pause_before_retry(
+        &self,
+        shard_id: u32,
+        failure: Failure,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            self.learn_split(&failure);
+            // Both reasons mean that the request had no effect, so a retry is safe.
+            let leaderless = matches!(failure.reason, Reason::NotLeader | Reason::NoLeader);
+            if leaderless {
+                let leader = Recipient::leader_in(&failure).filter(|leader| leader.node_id != self.cluster.node_id());
+                self.hints.learn(shard_id, self.leader_of(shard_id).term, leader);
+            }
+            if !leaderless || !may_forward || Instant::now() + LEADER_POLL >= deadline {
+                return Err(failure);
+            }
+            self.check_wait_for_leader(shard_id, failure)?;
+            tokio::select! {
+                () = tokio::time::sleep(LEADER_POLL) => {}
+                Some(()) = self.leader_changed(shard_id) => {}
+            }
+            Ok(())
+        })
+    }
+
+    /// Waits until this node's replica learns something about its leader. Returns `None` if no replica runs.
+    async fn leader_changed(&self, shard_id: u32) -> Option<()> {
+        let mut leader = self.replication.shard(shard_id)?.leader();
+        leader.mark_unchanged();
+        leader.changed().await.ok()
+    }
+
+    /// Returns the error for a shard that this node does not lead: NOT_LEADER with the leader's address, or NO_LEADER.
+    pub fn elsewhere(&self, shard_id: u32) -> Failure {
+        self.leader_of(shard_id).redirect(shard_id, |node| self.replication.latest_address(node))
+    }
+
+    /// Returns a shard's leader. A voter on this node knows it best, unless another node has reported a later term, or the voter
+    /// does not hear from the leader because their link is broken.
+    pub fn leader_of(&self, shard_id: u32) -> LeaderView {
+        let shard = self.replication.shard(shard_id);
+        let own = shard.as_ref().map(|shard| shard.leader().borrow().clone()).unwrap_or_default();
+        let votes = own.is_here || shard.is_some_and(|shard| shard.is_established());
+        let is_unheard =
+            |term, node: &Node| own.leader.is_none() && term == own.term && self.replication.is_answering(node.node_id);
+        match self.replication.reported_leader(shard_id) {
+            Some((term, node)) if term > own.term || !votes || is_unheard(term, &node) => {
+                LeaderView { term, leader: Some(node), ..LeaderView::default() }
+            }
+            _ if votes => own,
+            _ => LeaderView { is_overdue: own.leader.is_none() && self.replication.is_long_unclaimed(shard_id), ..own },
+        }
+    }
+
+    /// Returns the shard's leader, if that is another node.
+    fn remote_leader(&self, shard_id: u32) -> Option<Recipient> {
+        let view = self.leader_of(shard_id);
+        if let Some(leader) = self.hints.of(shard_id, view.term) {
+            return Some(leader);
+        }
+        match view.leader {
+            Some(node) => (!view.is_here).then(|| self.cluster.recipient(&node)),
+            None if self.replication.feature_level() >= feature_level::LAYOUT
+                || self.replication.shard(shard_id).is_some() =>
+            {
+                None
+            }
+            // Nodes of version 0.1 do not report what they lead. Any of them either serves the request or names the leader.
+            None => self.any_other_node(),
+        }
+    }
+
+    fn any_other_node(&self) -> Option<Recipient> {
+        let mut others = self.cluster.members();
+        others.remove(&self.cluster.node_id());
+        let nth = rand::random_range(0..others.len().max(1));
+        others.values().nth(nth).map(Recipient::from)
+    }
+
+    /// From now on, refuses requests to shards without a leader at once, since the node is stopping.
+    pub fn stop_waiting_for_leaders(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the failure if waiting for a leader is pointless.
+    fn check_wait_for_leader(&self, shard_id: u32, failure: Failure) -> Result<(), Failure> {
+        if self.is_stopping.load(Ordering::Relaxed) {
+            return Err(Failure::new(Reason::ShuttingDown, format!("the node is stopping; {}", failure.message)));
+        }
+        self.cluster.check_speaks_for_cluster()?;
+        // The replicas of a node whose log has failed never learn of a new leader.
+        if failure.reason == Reason::NoLeader && self.replication.disk().has_failed {
+            return Err(Failure { message: format!("the node's disk has failed; {}", failure.message), ..failure });
+        }
+        if self.awaits_leader(shard_id) { Ok(()) } else { Err(failure) }
+    }
+
+    /// Whether a shard without a leader may get one soon, because an election may be in progress.
+    pub fn awaits_leader(&self, shard_id: u32) -> bool {
+        !self.is_stopping.load(Ordering::Relaxed)
+            && self.replication.outdated().is_none()
+            && !self.leader_of(shard_id).is_overdue
+    }
+}

@@ -1,0 +1,374 @@
+//! What this node knows about its cluster: the id, the nodes, the layout, the limits and the time. Reading it never asks another node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use cirrus_catalog::{self as catalog, KnownNode};
+use cirrus_evaluator::Evaluators;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, LogCursor, StoredBackups, StoredLayout};
+use cirrus_proto::limits::{CurrentLimits, Limits, SqlLimits};
+use cirrus_proto::settings::TRANSFER_MIB_PER_SECOND;
+use cirrus_proto::v1::SlotRange;
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
+use cirrus_replication::{Node, Recipient, Replication};
+use parking_lot::{Mutex, RwLock};
+use tokio::time::Instant;
+
+use crate::spread_schedule::SpreadSchedule;
+
+/// This is so long that clients report the failure instead of trying again.
+const CLOSED_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The cluster that the node belongs to.
+pub struct ClusterInfo {
+    /// The cluster's id.
+    pub cluster_id: String,
+    /// The number of data shards with which the cluster was created.
+    pub first_shard_count: u32,
+    /// When this process learnt that the node belongs to the cluster.
+    pub since: Instant,
+}
+
+/// What this node has read from its replica of the catalog, all at one index.
+#[derive(Clone, Default)]
+pub struct CatalogSnapshot {
+    /// Which nodes should hold and lead each shard.
+    pub layout: Arc<StoredLayout>,
+    /// Where backups go, and how far they have come.
+    pub backups: Arc<StoredBackups>,
+    /// The last entry that the catalog had applied then.
+    pub read_at: u64,
+    /// The ids of the nodes that the catalog listed then.
+    pub member_ids: BTreeSet<u64>,
+    /// The id that the cluster's history had then.
+    pub history_id: u64,
+    /// The schedules that splits must take into account.
+    pub schedules: Arc<[SpreadSchedule]>,
+}
+
+/// What this node knows about its cluster. It may lag behind the catalog's leader.
+pub struct ClusterView {
+    limits: CurrentLimits,
+    sql: SqlLimits,
+    replication: Arc<Replication>,
+    evaluators: Arc<Evaluators>,
+    node_id: u64,
+    /// The limits that apply where the cluster's settings name none.
+    configured_limits: Limits,
+    info: OnceLock<ClusterInfo>,
+    /// Why the node is not in a cluster yet.
+    waits_for: Mutex<String>,
+    snapshot: RwLock<CatalogSnapshot>,
+    /// A copy of the layout's field, which every request needs.
+    restore_token: AtomicU64,
+}
+
+impl ClusterView {
+    /// Creates it from the parts that it uses.
+    pub fn new(
+        limits: CurrentLimits,
+        sql: SqlLimits,
+        replication: &Arc<Replication>,
+        evaluators: &Arc<Evaluators>,
+    ) -> Arc<Self> {
+        let configured_limits = limits.get();
+        Arc::new(ClusterView {
+            limits,
+            sql,
+            replication: replication.clone(),
+            evaluators: evaluators.clone(),
+            node_id: replication.node().node_id,
+            configured_limits,
+            info: OnceLock::new(),
+            waits_for: Mutex::default(),
+            snapshot: RwLock::default(),
+            restore_token: AtomicU64::new(0),
+        })
+    }
+
+    /// Returns this node's id.
+    #[inline]
+    pub fn node_id(&self) -> u64 {
+        self.node_id
+    }
+
+    /// Returns the cluster; `None` until the node belongs to one.
+    #[inline]
+    pub fn info(&self) -> Option<&ClusterInfo> {
+        self.info.get()
+    }
+
+    /// Records that the node belongs to this cluster.
+    pub fn belong(&self, cluster_id: &str, shard_count: u32) {
+        self.replication.set_cluster(cluster_id);
+        self.evaluators.follow_catalog(&self.replication, shard_count);
+        let info =
+            ClusterInfo { cluster_id: cluster_id.to_owned(), first_shard_count: shard_count, since: Instant::now() };
+        // A node never changes its cluster, so if this fails, the same values have already been set.
+        let _ = self.info.set(info);
+    }
+
+    /// Returns why the node is not in a cluster yet; empty if nothing is known.
+    pub fn waits_for(&self) -> String {
+        self.waits_for.lock().clone()
+    }
+
+    /// Records what the node waits for before it is a member, for its readiness probe.
+    pub fn set_waits_for(&self, reason: String) {
+        *self.waits_for.lock() = reason;
+    }
+
+    /// Checks that the node belongs to the cluster that a request names.
+    ///
+    /// # Errors
+    /// WRONG_CLUSTER.
+    pub fn check_cluster(&self, meant: &[u8]) -> Result<(), Failure> {
+        let own = self.info().map(|info| info.cluster_id.as_str());
+        if own.is_some_and(|own| own.as_bytes() == meant) {
+            return Ok(());
+        }
+        let (address, meant) = (&self.replication.node().address, meant.escape_ascii());
+        let text = format!(
+            "the request is for cluster {meant}, but the node at {address} belongs to {}",
+            own.map_or("none yet".to_owned(), |own| format!("cluster {own}"))
+        );
+        Err(Failure::new(Reason::WrongCluster, text).with("cluster", own.unwrap_or_default()))
+    }
+
+    /// Checks that this is the node that another node's call names, in the cluster that it names.
+    ///
+    /// # Errors
+    /// WRONG_NODE. It does not say which node this is, since the caller may be a stranger.
+    pub fn check_receiver(&self, node_id: &[u8], cluster_id: Option<&[u8]>) -> Result<(), Failure> {
+        let is_own = std::str::from_utf8(node_id).is_ok_and(|id| id.parse() == Ok(self.node_id()));
+        if is_own && cluster_id.is_none_or(|cluster_id| self.check_cluster(cluster_id).is_ok()) {
+            return Ok(());
+        }
+        let meant = node_id.escape_ascii();
+        Err(Failure::new(
+            Reason::WrongNode,
+            format!("the address does not lead to node {meant} of the caller's cluster"),
+        ))
+    }
+
+    /// Returns the cluster.
+    ///
+    /// # Errors
+    /// NOT_READY until the node belongs to one.
+    pub fn require_info(&self) -> Result<&ClusterInfo, Failure> {
+        self.info().ok_or_else(|| {
+            Failure::new(Reason::NotReady, "this node does not belong to a cluster yet")
+                .retry_after(Duration::from_millis(200))
+        })
+    }
+
+    /// Returns the time on the node's clock, in Unix milliseconds.
+    #[inline]
+    pub fn now_ms(&self) -> u64 {
+        self.replication.clock().now().now_ms
+    }
+
+    /// Refuses a request that needs a higher feature level than the cluster has.
+    pub fn check_feature_level(&self, needed: u32) -> Result<(), Failure> {
+        let level = self.replication.feature_level().max(1);
+        let text = || {
+            format!(
+                "this needs feature level {needed}, and the cluster is still at level {level}: see `cirrus upgrade status`"
+            )
+        };
+        if level < needed { Err(Failure::new(Reason::ChangeRefused, text())) } else { Ok(()) }
+    }
+
+    /// Returns the limits on requests.
+    #[inline]
+    pub fn limits(&self) -> Limits {
+        self.limits.get()
+    }
+
+    /// Returns the limits on databases.
+    #[inline]
+    pub fn sql_limits(&self) -> &SqlLimits {
+        &self.sql
+    }
+
+    /// Returns the cluster's nodes, from this node's copy of the catalog, with their latest known addresses.
+    pub fn members(&self) -> BTreeMap<u64, Node> {
+        let latest = |node: Node| Node { address: self.replication.latest_address(&node), ..node };
+        self.known_nodes().into_iter().map(|(id, known)| (id, latest(known.node))).collect()
+    }
+
+    /// Returns a node with its latest known address.
+    pub fn recipient(&self, node: &Node) -> Recipient {
+        Recipient { node_id: node.node_id, address: self.replication.latest_address(node).into() }
+    }
+
+    /// Whether this node's copy of the catalog lists the node with its present disk.
+    pub fn is_registered(&self) -> bool {
+        let incarnation = self.replication.node().incarnation;
+        self.known_nodes().get(&self.node_id()).is_some_and(|own| own.node.incarnation == incarnation)
+    }
+
+    /// Returns the nodes as they are registered in this node's copy of the catalog.
+    pub fn known_nodes(&self) -> BTreeMap<u64, KnownNode> {
+        let Some(shard) = self.replication.shard(CATALOG_SHARD) else { return BTreeMap::new() };
+        catalog::nodes(&shard.view()).unwrap_or_else(|failure| {
+            tracing::error!(%failure, "the catalog is unreadable");
+            BTreeMap::new()
+        })
+    }
+
+    /// Passes the nodes in this node's copy of the catalog to the replication layer, and returns them.
+    pub fn learn_members(&self) -> BTreeMap<u64, Node> {
+        let known = self.known_nodes().into_iter();
+        known
+            .map(|(id, known)| {
+                self.replication.learn_node(known.node.clone(), known.replaced);
+                (id, known.node)
+            })
+            .collect()
+    }
+
+    /// Returns the newest layout that this node knows. It is empty at the first feature level.
+    pub fn layout(&self) -> Arc<StoredLayout> {
+        self.snapshot.read().layout.clone()
+    }
+
+    /// Returns the newest record of backups that this node knows.
+    pub fn backups(&self) -> Arc<StoredBackups> {
+        self.snapshot.read().backups.clone()
+    }
+
+    /// Whether the node has put a catalog into force that lists it: its feature level, its rights and its layout.
+    pub fn has_read_catalog(&self) -> bool {
+        self.snapshot.read().member_ids.contains(&self.node_id())
+    }
+
+    /// Returns the id of the cluster's history, and the number of its recoveries. Log indexes only have a meaning together with these.
+    pub fn history_id_and_recoveries(&self) -> Result<(u64, u64), Failure> {
+        if !self.has_read_catalog() {
+            return Err(Failure::new(Reason::NotReady, "this node does not have the catalog yet"));
+        }
+        let known = self.snapshot.read();
+        Ok((known.history_id, known.layout.recoveries()))
+    }
+
+    /// Returns what this node has last read from the catalog.
+    pub fn snapshot(&self) -> CatalogSnapshot {
+        self.snapshot.read().clone()
+    }
+
+    /// Returns the index of the catalog's log at which the snapshot was read.
+    pub fn read_at(&self) -> u64 {
+        self.snapshot.read().read_at
+    }
+
+    /// Puts a snapshot into force, unless it is older than the present one. A replica that is filled again passes through earlier layouts.
+    pub fn advance(&self, snapshot: CatalogSnapshot) {
+        let (mut known, layout) = (self.snapshot.write(), &snapshot.layout);
+        if snapshot.read_at > known.read_at {
+            self.restore_token.store(layout.restore_token(), Ordering::Relaxed);
+            self.limits.set(layout.limits(self.configured_limits));
+            self.replication.set_transfer_rate(layout.setting(&TRANSFER_MIB_PER_SECOND) << 20);
+            layout.removed_node_ids.iter().for_each(|node_id| self.replication.exclude_node(*node_id));
+            *known = snapshot;
+        }
+    }
+
+    /// Returns the index of the next entry that this node's replica of the catalog will apply; 0 without a replica.
+    pub fn catalog_next(&self) -> u64 {
+        self.replication.shard(CATALOG_SHARD).map_or(0, |catalog| catalog.applied_next())
+    }
+
+    /// Waits until this node's replica of the catalog has applied an entry, and returns true. Returns false at `until`, and not before.
+    pub async fn await_catalog(&self, index: u64, until: Instant) -> bool {
+        if let Some(catalog) = self.replication.shard(CATALOG_SHARD)
+            && catalog.wait_applied(index, until).await.is_ok()
+        {
+            return true;
+        }
+        tokio::time::sleep_until(until).await;
+        false
+    }
+
+    /// Whether this node leads the catalog, and is listed in it.
+    pub fn leads_catalog(&self) -> bool {
+        self.replication.shard(CATALOG_SHARD).is_some_and(|catalog| catalog.leads())
+            && self.members().contains_key(&self.node_id())
+    }
+
+    /// Whether the holder of a node's certificate belongs to the cluster. A node whose catalog has no leader may have missed new members,
+    /// and must accept them to catch up.
+    pub fn is_member(&self, node_id: u64) -> bool {
+        let is_led = |catalog: Arc<cirrus_replication::Shard>| catalog.leader().borrow().leader.is_some();
+        let may_be_listed = {
+            let ids = &self.snapshot.read().member_ids;
+            ids.contains(&node_id) || !ids.contains(&self.node_id())
+        };
+        (may_be_listed || !self.replication.shard(CATALOG_SHARD).is_some_and(is_led)) && !self.was_removed(node_id)
+    }
+
+    /// Whether a node was removed from the cluster.
+    pub fn was_removed(&self, node_id: u64) -> bool {
+        self.snapshot.read().layout.removed_node_ids.contains(&node_id)
+    }
+
+    /// Gives the position of a shard that was never split its first slots.
+    pub fn with_slots(&self, position: LogCursor) -> LogCursor {
+        let first_count = self.info().map_or(0, |cluster| cluster.first_shard_count);
+        let is_first = position.shard_id != CATALOG_SHARD && position.shard_id <= first_count;
+        let first = || is_first.then(|| SlotRange::at_founding(position.shard_id, first_count));
+        LogCursor { slots: position.slots.or_else(first), ..position }
+    }
+
+    /// Checks that this node may report on the cluster.
+    ///
+    /// # Errors
+    /// NOT_READY, with the reason, if another node has found that this one runs on an older copy of its data. In that case, this node's
+    /// knowledge about the cluster may be outdated, too.
+    #[inline]
+    pub fn check_speaks_for_cluster(&self) -> Result<(), Failure> {
+        self.replication.outdated().map_or(Ok(()), |why| Err(Failure::new(Reason::NotReady, why)))
+    }
+
+    /// Checks that all nodes know the requests and commands that concern the history.
+    pub fn check_has_history(&self) -> Result<(), Failure> {
+        self.check_speaks_for_cluster()?;
+        self.require_info()?;
+        let checked = self.check_feature_level(feature_level::LAYOUT);
+        // A new node learns the level from its replica of the catalog.
+        let is_new = || !self.members().contains_key(&self.node_id());
+        checked.map_err(|failure| {
+            if is_new() { Failure::new(Reason::NotReady, "this node does not have the catalog yet") } else { failure }
+        })
+    }
+
+    /// Checks that other nodes may join the cluster.
+    pub fn check_accepts_nodes(&self) -> Result<(), Failure> {
+        if let Some(shard) = self.replication.shard(CATALOG_SHARD)
+            && catalog::cluster(&shard.view())?.is_some_and(|cluster| cluster.closed)
+        {
+            let text = "this cluster was created by `serve` without --node-id, and nobody can join it. Create one that can grow, \
+                        with --node-id, --join and `cirrus cluster init`. `cirrus scan -o json | cirrus import json -` copies keys to it";
+            return Err(Failure::new(Reason::NodeConflict, text));
+        }
+        Ok(())
+    }
+
+    /// Refuses a command or, with `None`, a read while the cluster is being restored. Refuses the commands of any other restore.
+    #[inline]
+    pub fn check_not_restoring(&self, command: Option<&Command>) -> Result<(), Failure> {
+        let token = self.restore_token.load(Ordering::Relaxed);
+        match command.and_then(|command| command.kind.as_ref()) {
+            Some(Kind::Load(load)) if token == 0 || load.restore_token != token => Err(Failure::new(
+                Reason::NotReady,
+                "the cluster does not expect this restore; another one may have replaced it",
+            )),
+            _ if token == 0 => Ok(()),
+            _ if command.is_some_and(|command| cirrus_kv::describe(command).properties().runs_during_restore) => Ok(()),
+            _ => Err(Failure::new(Reason::NotReady, "the cluster is being restored").retry_after(CLOSED_RETRY_DELAY)),
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! Passes on large request messages only once they are complete, and ends a request whose body takes too long.
+//!
+//! A gRPC message begins with its length, and decoders allocate memory for the whole message as soon as they know this length. A client
+//! that announces a thousand large messages and sends none would cost gigabytes. With this module, memory is only used for data that has
+//! arrived.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf as _, Bytes};
+use cirrus_gateway::{ArrivingBody, Bodies, SMALL_BODY_BYTES};
+use cirrus_limiter::Tenant;
+use cirrus_proto::Failure;
+use cirrus_proto::codec::framing::{PREFIX_BYTES, length};
+use http_body::{Body, Frame, SizeHint};
+use hyper::body::Incoming;
+use tonic::Status;
+
+use crate::MESSAGE_BYTES_MAX;
+
+/// What a body consists of.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Expected {
+    /// One message. The whole body has a deadline.
+    One,
+    /// Any number of messages, with any pauses between them. Each large message has a deadline.
+    Stream,
+    /// Another node's messages, which have no deadline here.
+    FromPeer,
+}
+
+/// The body of a gRPC request.
+pub(super) struct RequestBody {
+    body: Incoming,
+    bodies: Arc<Bodies>,
+    tenant: Tenant,
+    expected: Expected,
+    /// Counts the request while it is waited for. A small one that arrives together with its headers never gets this far.
+    arriving: Option<ArrivingBody>,
+    /// The bytes that have arrived and are not counted.
+    uncounted: usize,
+    messages: Splitter,
+}
+
+/// Finds the messages in a body's bytes.
+#[derive(Default)]
+struct Splitter {
+    /// Longer messages are not held back, since decoders refuse them by their prefix.
+    bytes_max: usize,
+    begun: usize,
+    prefix: Vec<u8>,
+    /// Number of bytes of the current message that have not arrived yet.
+    missing: usize,
+    /// Whether the current message is large. For a small one, memory may be allocated in advance.
+    is_holding: bool,
+    /// The parts of an incomplete large message that have arrived.
+    held: Vec<Bytes>,
+    whole: VecDeque<Bytes>,
+}
+
+impl RequestBody {
+    pub(super) fn new(body: Incoming, bodies: Arc<Bodies>, tenant: Tenant, expected: Expected) -> Self {
+        let bytes_max = if expected == Expected::FromPeer { usize::MAX } else { MESSAGE_BYTES_MAX };
+        let messages = Splitter { bytes_max, ..Splitter::default() };
+        RequestBody { body, bodies, tenant, expected, arriving: None, uncounted: 0, messages }
+    }
+
+    fn take(&mut self, part: Bytes) -> Result<(), Failure> {
+        let (was_holding, begun, bytes) = (self.messages.is_holding, self.messages.begun, part.len());
+        self.messages.take(part);
+        if self.expected == Expected::One && self.messages.begun > 1 {
+            return Err(Failure::invalid_field("request", "this method takes only one message"));
+        }
+        if was_holding && (!self.messages.is_holding || self.messages.begun != begun) {
+            self.arriving = None;
+        }
+        // Only a single small message stays in memory without being held here.
+        if self.messages.is_holding || (self.expected == Expected::One && !was_holding) {
+            self.uncounted += bytes;
+        }
+        if self.messages.is_holding || self.arriving.is_some() { self.count() } else { Ok(()) }
+    }
+
+    fn count(&mut self) -> Result<(), Failure> {
+        let arriving = match &mut self.arriving {
+            Some(arriving) => arriving,
+            none => none.insert(self.bodies.begin(self.tenant)?),
+        };
+        if self.uncounted > 0 {
+            arriving.add(std::mem::take(&mut self.uncounted));
+        }
+        Ok(())
+    }
+
+    /// Waits for a client that has sent nothing new, until its deadline.
+    fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<Failure> {
+        if self.expected == Expected::One
+            && let Err(failure) = self.count()
+        {
+            return Poll::Ready(failure);
+        }
+        match &mut self.arriving {
+            Some(arriving) if self.expected != Expected::FromPeer => match arriving.poll_room(context) {
+                Poll::Ready(Err(failure)) => Poll::Ready(failure),
+                _ => arriving.poll_deadline(context),
+            },
+            _ => Poll::Pending,
+        }
+    }
+
+    fn fail(&mut self, failure: Failure) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        (self.arriving, self.messages) = (None, Splitter::default());
+        Poll::Ready(Some(Err(failure.into())))
+    }
+}
+
+impl Splitter {
+    fn take(&mut self, mut part: Bytes) {
+        while !part.is_empty() {
+            if self.missing == 0 {
+                self.begun += usize::from(self.prefix.is_empty());
+                let is_alone =
+                    self.prefix.is_empty() && length(&part).is_some_and(|length| PREFIX_BYTES + length == part.len());
+                if is_alone {
+                    return self.whole.push_back(part);
+                }
+                let taken = part.len().min(PREFIX_BYTES - self.prefix.len());
+                self.prefix.extend_from_slice(&part[..taken]);
+                part.advance(taken);
+                if let Some(length) = length(&self.prefix) {
+                    (self.missing, self.is_holding) = (length, length > SMALL_BODY_BYTES && length <= self.bytes_max);
+                    let prefix = std::mem::take(&mut self.prefix);
+                    self.pass(prefix.into());
+                }
+            } else {
+                let arrived = part.split_to(part.len().min(self.missing));
+                self.missing -= arrived.len();
+                self.pass(arrived);
+            }
+        }
+    }
+
+    fn pass(&mut self, part: Bytes) {
+        if self.is_holding {
+            self.held.push(part)
+        } else {
+            self.whole.push_back(part)
+        }
+        if self.missing == 0 {
+            self.is_holding = false;
+            self.whole.extend(self.held.drain(..));
+        }
+    }
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        loop {
+            if let Some(arriving) = &mut self.arriving
+                && let Err(failure) = ready!(arriving.poll_room(context))
+            {
+                return self.fail(failure);
+            }
+            if let Some(part) = self.messages.whole.pop_front() {
+                return Poll::Ready(Some(Ok(Frame::data(part))));
+            }
+            let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
+                let failure = ready!(self.poll_silence(context));
+                return self.fail(failure);
+            };
+            match frame {
+                Some(Ok(frame)) => match frame.into_data() {
+                    Ok(part) => {
+                        if let Err(failure) = self.take(part) {
+                            return self.fail(failure);
+                        }
+                    }
+                    Err(frame) => return Poll::Ready(Some(Ok(frame))),
+                },
+                Some(Err(error)) => return Poll::Ready(Some(Err(Status::from_error(error.into())))),
+                // If the body ends within a message, pass on the parts that have arrived. The code that reads them reports that the rest is
+                // missing.
+                None if self.messages.held.is_empty() => return Poll::Ready(None),
+                None => {
+                    let held = std::mem::take(&mut self.messages.held);
+                    self.messages.whole.extend(held);
+                }
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.messages.whole.is_empty() && self.messages.held.is_empty() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    fn message(length: usize) -> Vec<u8> {
+        let mut message = vec![0];
+        message.extend_from_slice(&u32::try_from(length).unwrap().to_be_bytes());
+        message.extend((0..length).map(|nth| nth as u8));
+        message
+    }
+
+    #[test]
+    fn all_bytes_pass_in_order_and_large_messages_at_once() {
+        let lengths = [0, 1, 300, SMALL_BODY_BYTES, SMALL_BODY_BYTES + 1, 5, 3 * SMALL_BODY_BYTES, 7];
+        let sent: Vec<u8> = lengths.iter().flat_map(|length| message(*length)).collect();
+        for part_bytes in [1, 4, 1000, 70_000, sent.len()] {
+            let mut body = Splitter { bytes_max: usize::MAX, ..Splitter::default() };
+            let mut passed = Vec::new();
+            for part in sent.chunks(part_bytes) {
+                body.take(Bytes::copy_from_slice(part));
+                passed.extend(body.whole.drain(..).flatten());
+            }
+            assert!(passed == sent && body.held.is_empty(), "{part_bytes} bytes at a time");
+        }
+    }
+
+    #[test]
+    fn what_is_only_announced_is_not_passed() {
+        let mut body = Splitter { bytes_max: usize::MAX, ..Splitter::default() };
+        let large = message(1 << 20);
+        body.take(Bytes::copy_from_slice(&large[..1000]));
+        assert!(body.whole.is_empty(), "nobody makes room for it");
+        body.take(Bytes::copy_from_slice(&large[1000..]));
+        assert_eq!(body.whole.iter().map(Bytes::len).sum::<usize>(), large.len());
+    }
+}

@@ -1,0 +1,98 @@
+//! Receives a client's request over HTTP: checks its site, authenticates it, admits it for its caller, and only then reads its body.
+
+use std::sync::{Arc, OnceLock};
+
+use axum::extract::Request;
+use axum::extract::connect_info::ConnectInfo;
+use axum::http::{HeaderMap, Uri};
+use bytes::Bytes;
+use cirrus_gateway::trace::TraceParent;
+use cirrus_gateway::{Gateway, RequestHead};
+use cirrus_limiter::Limiter;
+use cirrus_listener::HeaderCredentials;
+use cirrus_proto::{Failure, Reason};
+
+use super::hosts::HttpHosts;
+use super::{HttpConnection, whole_bodies};
+
+/// What all handlers for clients share. It exists before the node has started.
+pub struct Ingress {
+    gateway: OnceLock<Arc<Gateway>>,
+    hosts: HttpHosts,
+    requests: Limiter,
+    subscriptions: Limiter,
+}
+
+/// A complete request of a known client, which no web page from another site has sent.
+pub struct Received {
+    /// The gateway that serves the request.
+    pub gateway: Arc<Gateway>,
+    /// The authenticated client, and what else the gateway needs to know about the request.
+    pub head: RequestHead,
+    /// The request's headers.
+    pub headers: HeaderMap,
+    pub(crate) uri: Uri,
+    /// The whole body.
+    pub body: Bytes,
+}
+
+impl Ingress {
+    /// `requests_max` must be below the listener's maximum number of connections. Otherwise, clients that wait for their answers could
+    /// occupy all connections, and probes would fail.
+    pub fn new(hosts: HttpHosts, requests_max: usize, subscriptions: Limiter) -> Ingress {
+        Ingress { gateway: OnceLock::new(), hosts, requests: Limiter::with_metric("http", requests_max), subscriptions }
+    }
+
+    /// Lets requests in, once the node has started.
+    pub fn open(&self, gateway: Arc<Gateway>) {
+        self.gateway.get_or_init(|| gateway);
+    }
+
+    /// Receives a request, which keeps its permit until it has been answered. `bytes_max` returns the maximum length of its body.
+    pub async fn receive(
+        &self,
+        request: Request,
+        bytes_max: impl FnOnce(&Gateway) -> usize,
+    ) -> Result<Received, Failure> {
+        let (parts, body) = request.into_parts();
+        let ConnectInfo(HttpConnection(connection)) =
+            parts.extensions.get().ok_or_else(|| Failure::internal("the request has no connection"))?;
+        self.hosts.admit(&parts.headers, connection.certificate())?;
+        let gateway = self.gateway.get().ok_or_else(|| Failure::new(Reason::NotReady, "the node is starting"))?.clone();
+        let client = gateway
+            .authenticate(
+                &HeaderCredentials { headers: &parts.headers, connection: Some(connection) },
+                parts.uri.path(),
+            )
+            .await?;
+        let limiter = if is_subscription(parts.uri.path()) { &self.subscriptions } else { &self.requests };
+        *connection.permit.lock() = Some(limiter.try_acquire(client.tenant())?);
+        connection.belongs_to(client.tenant());
+        let body = whole_bodies::read(body, bytes_max(&gateway), gateway.bodies(), client.tenant()).await?;
+        connection.received_request();
+        let trace = TraceParent::read(|name| parts.headers.get(name)?.to_str().ok());
+        let head =
+            RequestHead { client, timeout: None, is_forwarded: false, origin: Some(connection.origin(0)), trace };
+        Ok(Received { gateway, head, headers: parts.headers, uri: parts.uri, body })
+    }
+}
+
+/// Whether a path is answered with server-sent events.
+pub(super) fn has_events(path: &str) -> bool {
+    let Some(rest) = path.strip_prefix("/v1/") else { return false };
+    let mut segments = rest.split('/');
+    match segments.next() {
+        Some("watch") => segments.next().is_none(),
+        Some("call") => segments.skip(1).eq(["live"]),
+        Some("sql") => segments.skip(2).eq(["live"]),
+        _ => false,
+    }
+}
+
+/// Whether the answer lasts for as long as a page is open. Such requests have a limit of their own, so that they keep no write out.
+fn is_subscription(path: &str) -> bool {
+    match path.strip_prefix("/cirrus.v1.").and_then(|name| name.split_once('/')) {
+        Some((_service, method)) => matches!(method, "Subscribe" | "Watch" | "Follow" | "FollowLogs" | "FollowAudit"),
+        None => has_events(path),
+    }
+}

@@ -1,0 +1,326 @@
+//! Accepts a limited number of connections.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use cirrus_proto::LINK_FIRST_BYTE;
+use cirrus_tls::{Listener, Tls};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Interval, MissedTickBehavior};
+
+use super::state::ConnectionState;
+use super::table::{ConnectionTable, Protocol};
+use super::transport::Opened;
+
+/// How long to wait after a connection could not be accepted, for example because the process has no file descriptors left.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Maximum number of connections that have sent their first byte and wait for the gRPC server to take them over.
+const ACCEPTED_MAX: usize = 16;
+
+/// A listening socket with a limited number of open connections.
+pub struct Connections {
+    listener: TcpListener,
+    table: Arc<ConnectionTable>,
+    next_number: AtomicU64,
+    checks: Interval,
+}
+
+/// An accepted connection. It occupies one of the listener's [`ConnectionTable`] until it is dropped.
+pub(crate) struct Connection {
+    stream: TcpStream,
+    number: u64,
+    state: Arc<ConnectionState>,
+    table: Arc<ConnectionTable>,
+    /// False if the bytes are counted inside TLS instead.
+    pub(crate) counts_bytes: bool,
+}
+
+impl Connections {
+    /// Accepts connections from a listener. The number of slots limits how many are open at the same time.
+    pub fn new(listener: TcpListener, table: ConnectionTable) -> Connections {
+        let mut checks = tokio::time::interval(table.check_interval());
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Connections { listener, table: Arc::new(table), next_number: AtomicU64::new(0), checks }
+    }
+
+    /// Accepts the next connection. If no slot is free, closes the new connection immediately, so that its peer gets an error. If the
+    /// connection were left in the listener's queue, the node would seem to hang.
+    pub(crate) async fn next(&mut self) -> (Connection, SocketAddr) {
+        loop {
+            let accepted = tokio::select! {
+                accepted = self.listener.accept() => accepted,
+                _ = self.checks.tick() => {
+                    self.table.check();
+                    continue;
+                }
+            };
+            let (stream, address) = match accepted {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    if !is_of_one_connection(&error) {
+                        tracing::warn!(%error, "cannot accept a connection");
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    }
+                    continue;
+                }
+            };
+            if let Err(error) = stream.set_nodelay(true) {
+                tracing::debug!(%error, %address, "the connection closed before it was served");
+                continue;
+            }
+            let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+            let Some(state) = self.table.take(number, &stream) else { continue };
+            state.peer.get_or_init(|| address);
+            return (Connection { stream, number, state, table: Arc::clone(&self.table), counts_bytes: true }, address);
+        }
+    }
+
+    /// Returns client connections as a stream. Dropping the stream closes the listener. Links, the connections on which other nodes send
+    /// Raft messages, go to `links` instead. They remain open after the listener has closed, since a stopping node needs their messages to
+    /// finish its requests.
+    pub fn into_stream(
+        mut self,
+        links: Option<mpsc::Sender<Opened>>,
+        tls: Option<Arc<Tls>>,
+    ) -> impl futures::Stream<Item = Result<Opened, io::Error>> {
+        let listener = if self.table.protocol == Protocol::Http1 { Listener::Http } else { Listener::Grpc };
+        let (clients, accepted) = mpsc::channel(ACCEPTED_MAX);
+        let accepting = async move {
+            let mut open = JoinSet::new();
+            loop {
+                // While the server is behind, new connections wait in the kernel. They would otherwise displace those that it has not read.
+                let next = async {
+                    drop(clients.reserve().await);
+                    self.next().await
+                };
+                let connection = tokio::select! {
+                    (connection, _) = next => connection,
+                    Some(_) = open.join_next() => continue,
+                };
+                let (clients, links, tls) = (clients.clone(), links.clone(), tls.clone());
+                open.spawn(async move {
+                    match (Opened::of(connection, tls, listener).await, links) {
+                        // Sending fails only if the node has stopped.
+                        (Ok(opened), Some(links)) if opened.first_byte == LINK_FIRST_BYTE => {
+                            opened.state.is_link();
+                            drop(links.send(opened).await);
+                        }
+                        (Ok(opened), _) => drop(clients.send(Ok(opened)).await),
+                        (Err(error), _) => tracing::debug!(%error, "a connection ended before it was served"),
+                    }
+                });
+            }
+        };
+        // The stream owns this set. Dropping the stream therefore cancels the task that accepts connections.
+        let mut tasks = JoinSet::new();
+        tasks.spawn(accepting);
+        futures::stream::unfold((accepted, tasks), |(mut accepted, tasks)| async {
+            let connection = accepted.recv().await?;
+            Some((connection, (accepted, tasks)))
+        })
+    }
+}
+
+impl Connection {
+    /// Returns the connection's state, which its requests and answers share.
+    pub(crate) fn state(&self) -> &Arc<ConnectionState> {
+        &self.state
+    }
+
+    /// Waits for the peer's first byte, without removing it from the stream.
+    pub(crate) async fn first_byte(&mut self) -> io::Result<u8> {
+        let mut first = [0];
+        match self.stream.peek(&mut first).await? {
+            0 => Err(io::ErrorKind::UnexpectedEof.into()),
+            _ => Ok(first[0]),
+        }
+    }
+}
+
+/// Whether accepting failed because of a single connection, not because of the listening socket.
+fn is_of_one_connection(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
+    )
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
+        if self.counts_bytes {
+            self.state.received(buffer.filled().len() - before);
+        }
+        Poll::Ready(result)
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let result = ready!(Pin::new(&mut self.stream).poll_write(context, bytes));
+        if let Ok(written) = result
+            && self.counts_bytes
+        {
+            self.state.sent(written);
+        }
+        Poll::Ready(result)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let result = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, parts));
+        if let Ok(written) = result
+            && self.counts_bytes
+        {
+            self.state.sent(written);
+        }
+        Poll::Ready(result)
+    }
+
+    /// Returns true for HTTP/1, so that hyper does not copy the parts of an answer, but keeps them until they are sent. Only such parts can
+    /// be counted. Returns false for HTTP/2, so that h2 writes all answers that are ready in one system call. Otherwise it would write each
+    /// payload of 256 bytes or more separately, to avoid copying it.
+    fn is_write_vectored(&self) -> bool {
+        self.table.protocol == Protocol::Http1
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.table.leave(self.number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+    use crate::Timeouts;
+    use cirrus_gateway::Answers;
+
+    /// These times are so long that the tests close no connection by mistake, even on a slow machine.
+    const TIMEOUTS: Timeouts = Timeouts {
+        check_interval: Duration::from_millis(10),
+        unfinished: Duration::from_secs(600),
+        idle: Duration::from_secs(600),
+        idle_when_full: Duration::from_secs(600),
+    };
+    const SOON: Duration = Duration::from_millis(50);
+    const WITHIN: Duration = Duration::from_secs(30);
+
+    async fn connections(protocol: Protocol, most: usize, timeouts: Timeouts) -> (Connections, SocketAddr) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let table = ConnectionTable::new("test", protocol, most, timeouts, Answers::new(1_000_000, 1_000_000));
+        (Connections::new(listener, table), address)
+    }
+
+    /// Whether the node has closed its side of the connection.
+    async fn is_closed(client: &mut TcpStream) -> bool {
+        tokio::time::timeout(WITHIN, client.read(&mut [0; 1])).await.expect("it stays open").unwrap_or(0) == 0
+    }
+
+    #[tokio::test]
+    async fn a_connection_above_the_bound_is_closed_at_once() {
+        let (mut connections, address) = connections(Protocol::Http2, 1, TIMEOUTS).await;
+        let _first_client = TcpStream::connect(address).await.unwrap();
+        let (first, _) = connections.next().await;
+        first.state().received_request();
+        let mut second_client = TcpStream::connect(address).await.unwrap();
+        let refusing = tokio::spawn(async move { connections.next().await.1 });
+        assert!(is_closed(&mut second_client).await, "the second is closed");
+        drop(first);
+        let third_client = TcpStream::connect(address).await.unwrap();
+        assert_eq!(refusing.await.unwrap(), third_client.local_addr().unwrap(), "there is room again");
+    }
+
+    #[tokio::test]
+    async fn who_has_sent_no_whole_request_makes_way_the_oldest_first() {
+        let (mut connections, address) = connections(Protocol::Http1, 4, TIMEOUTS).await;
+        let mut clients = Vec::new();
+        let mut served = Vec::new();
+        for _ in 0..4 {
+            clients.push(TcpStream::connect(address).await.unwrap());
+            served.push(connections.next().await.0);
+        }
+        served[0].state().received_request();
+        served[1].state().received_request();
+        served[1].state().answered();
+        served[2].state().begins_body();
+        // Half of the slots have no whole request, so the node first closes the oldest of these, which has sent half a body. Once they are
+        // fewer, an idle connection goes before them. The node never closes a connection that waits for an answer.
+        for displaced in [2, 1, 3] {
+            clients.push(TcpStream::connect(address).await.unwrap());
+            let (newest, _) = connections.next().await;
+            newest.state().received_request();
+            served.push(newest);
+            assert!(is_closed(&mut clients[displaced]).await, "connection {displaced} makes way");
+        }
+        let mut refused = TcpStream::connect(address).await.unwrap();
+        let _refusing = tokio::spawn(async move { connections.next().await.1 });
+        assert!(is_closed(&mut refused).await, "all others wait for their answers");
+        assert!(tokio::time::timeout(SOON, clients[0].read(&mut [0; 1])).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn who_does_not_finish_what_it_began_is_closed() {
+        let impatient = Timeouts { unfinished: SOON, ..TIMEOUTS };
+        for (protocol, sent) in [
+            (Protocol::Http1, &b""[..]),
+            (Protocol::Http1, b"GET /livez HTTP/1.1\r\nHost: x"),
+            (Protocol::Http2, b"PRI * HTTP"),
+        ] {
+            let (mut connections, address) = connections(protocol, 10, impatient).await;
+            let mut client = TcpStream::connect(address).await.unwrap();
+            client.write_all(sent).await.unwrap();
+            let (mut connection, _) = connections.next().await;
+            let looking = tokio::spawn(async move { connections.next().await.1 });
+            let mut received = Vec::new();
+            let read = connection.read_to_end(&mut received);
+            tokio::time::timeout(WITHIN, read).await.expect("it stays open").unwrap();
+            assert_eq!(received, sent);
+            assert!(is_closed(&mut client).await);
+            looking.abort();
+        }
+    }
+
+    #[tokio::test]
+    async fn who_spoke_may_be_silent() {
+        let impatient = Timeouts { unfinished: SOON, idle: SOON, ..TIMEOUTS };
+        let (mut connections, address) = connections(Protocol::Http2, 10, impatient).await;
+        let mut client = TcpStream::connect(address).await.unwrap();
+        client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+        let (mut connection, _) = connections.next().await;
+        connection.read_exact(&mut [0; 24]).await.unwrap();
+        let _looking = tokio::spawn(async move { connections.next().await.1 });
+        assert!(tokio::time::timeout(8 * SOON, connection.read(&mut [0; 1])).await.is_err(), "it stays open");
+    }
+}

@@ -1,0 +1,279 @@
+//! Limits the number of open connections, and decides which to close.
+//!
+//! Each connection takes one of a listener's slots. When all are taken, a new connection replaces the oldest one whose client has not yet
+//! sent a complete request, or an idle one. Probes can therefore always connect, no matter how many clients stall. A connection is also
+//! closed if its client
+//!
+//! - sends nothing for too long, or takes too long to complete a request or the opening bytes of HTTP/2;
+//! - leaves its answers unread for too long.
+//!
+//! Requests only set flags and counters. Everything else happens once per second, when all connections are checked.
+
+use std::collections::BTreeMap;
+use std::os::fd::{AsRawFd as _, RawFd};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use cirrus_gateway::Answers;
+use cirrus_limiter::{Limiter, Tenant};
+use metrics::{Counter, Gauge};
+use nix::sys::socket::{Shutdown, shutdown};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+use super::state::{ConnectionState, phase};
+
+/// Length of the first bytes that an HTTP/2 client sends, "PRI * HTTP/2.0…". Once they have arrived, HTTP/2 itself detects silent clients
+/// with pings.
+const HTTP2_OPENING_BYTES: u64 = 24;
+/// Length of the greeting on a link, a connection on which another node sends Raft messages. Once the greeting has arrived, the link itself
+/// detects silent peers.
+const LINK_OPENING_BYTES: u64 = 16;
+
+/// If fewer bytes than this were sent since the last check, the client is not reading its answers: these bytes were only pings.
+const TAKEN_BYTES: u64 = 1024;
+
+/// How long clients may be inactive.
+#[derive(Clone, Copy, Debug)]
+pub struct Timeouts {
+    /// How often connections are checked.
+    pub(crate) check_interval: Duration,
+    /// How long a client may take to complete what it has begun to send. A body may take longer if more of it keeps arriving.
+    pub(crate) unfinished: Duration,
+    /// How long a client may leave its answers unread.
+    pub(crate) idle: Duration,
+    /// Like `idle`, but applies while the node has reached its limit on waiting answers.
+    pub(crate) idle_when_full: Duration,
+}
+
+impl Timeouts {
+    /// Creates the time limits. Only `idle` can be configured.
+    pub fn new(idle: Duration) -> Timeouts {
+        Timeouts {
+            check_interval: Duration::from_secs(1),
+            unfinished: Duration::from_secs(10),
+            idle,
+            idle_when_full: idle.min(Duration::from_secs(10)),
+        }
+    }
+}
+
+/// The reason why a connection is closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Why {
+    Silent,
+    Unfinished,
+    Idle,
+    Displaced,
+}
+
+/// An open connection, with its state at the last check.
+struct Open {
+    state: Arc<ConnectionState>,
+    /// The socket's descriptor. It is valid as long as this entry exists, since a connection removes its entry before it closes its socket.
+    socket: RawFd,
+    phase: u8,
+    received: u64,
+    sent: u64,
+    /// The time at which the client began to send the request that is still incomplete.
+    unfinished_since: Instant,
+    /// The time at which the client last read something or had nothing to read.
+    taken_at: Instant,
+}
+
+/// Returns the user or account that has the most of something, if that is more than a sixteenth of all, or its account has more than half.
+fn greedy_tenant(open: &BTreeMap<u64, Open>, amount: impl Fn(&ConnectionState) -> usize) -> Option<u64> {
+    let (mut tenants, mut accounts) = (BTreeMap::<(u64, u64), usize>::new(), BTreeMap::<u64, usize>::new());
+    for entry in open.values() {
+        let (tenant, amount) = (entry.state.tenant(), amount(&entry.state));
+        *tenants.entry((tenant.account_id(), tenant.id())).or_default() += amount;
+        *accounts.entry(tenant.account_id()).or_default() += amount;
+    }
+    let total: usize = accounts.values().sum();
+    let is_greedy = |((account, _), own): &((u64, u64), usize)| {
+        *account != 0 && *own > 1 && (*own > total / 16 || accounts[account] > total / 2)
+    };
+    tenants.into_iter().filter(is_greedy).max_by_key(|(_, own)| *own).map(|((_, tenant), _)| tenant)
+}
+
+/// The slots of a listener.
+pub struct ConnectionTable {
+    pub(crate) protocol: Protocol,
+    most: usize,
+    /// Each of its permits adds a slot.
+    subscriptions: Option<Limiter>,
+    /// Number of bytes that a client must send before it may be silent. HTTP/1 has no such number: the client must send a complete request.
+    opening_bytes: u64,
+    timeouts: Timeouts,
+    answers: Arc<Answers>,
+    /// The open connections, the oldest first.
+    open: Mutex<BTreeMap<u64, Open>>,
+    open_gauge: Gauge,
+    refused: Counter,
+    closed: [Counter; 4],
+}
+
+/// A listener's protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// HTTP/1.1, which has one request at a time.
+    Http1,
+    /// HTTP/2, for gRPC.
+    Http2,
+    /// Those of Redis and memcached, whose clients' pools open connections long before they use them.
+    Pooled,
+}
+
+impl ConnectionTable {
+    /// Creates slots for at most `most` connections. `name` is the label of their metrics.
+    pub fn new(
+        name: &'static str,
+        protocol: Protocol,
+        most: usize,
+        timeouts: Timeouts,
+        answers: Arc<Answers>,
+    ) -> ConnectionTable {
+        let closed =
+            |why: &'static str| metrics::counter!("cirrus_connections_closed_total", "listener" => name, "why" => why);
+        ConnectionTable {
+            protocol,
+            most,
+            subscriptions: None,
+            opening_bytes: match protocol {
+                Protocol::Http1 => u64::MAX,
+                Protocol::Http2 => HTTP2_OPENING_BYTES,
+                Protocol::Pooled => 0,
+            },
+            timeouts,
+            answers,
+            open: Mutex::default(),
+            open_gauge: metrics::gauge!("cirrus_connections", "listener" => name),
+            refused: metrics::counter!("cirrus_connections_refused_total", "listener" => name),
+            closed: [closed("silent"), closed("unfinished"), closed("idle"), closed("displaced")],
+        }
+    }
+
+    /// Gives the connections that hold these permits slots of their own. Strangers, whose unfinished requests take memory, get no more.
+    pub fn with_slots_for(self, subscriptions: Limiter) -> ConnectionTable {
+        ConnectionTable { subscriptions: Some(subscriptions), ..self }
+    }
+
+    pub(crate) fn check_interval(&self) -> Duration {
+        self.timeouts.check_interval
+    }
+
+    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Open>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes a slot for the connection with this number. Connections are numbered in the order in which they were accepted. Returns
+    /// `None` if all slots are taken, and no connection may be closed to free one.
+    pub(crate) fn take(&self, number: u64, stream: &TcpStream) -> Option<Arc<ConnectionState>> {
+        let mut open = self.open();
+        if open.len() >= self.most + self.subscriptions.as_ref().map_or(0, Limiter::in_use) {
+            let Some(displaced) = self.displaceable(&open) else {
+                self.refused.increment(1);
+                return None;
+            };
+            if let Some(displaced) = open.remove(&displaced) {
+                self.close(&displaced, Why::Displaced);
+            }
+        }
+        let now = Instant::now();
+        let state = Arc::new(ConnectionState::new(&self.answers));
+        let entry = Open {
+            state: Arc::clone(&state),
+            socket: stream.as_raw_fd(),
+            phase: phase::OPENING,
+            received: 0,
+            sent: 0,
+            unfinished_since: now,
+            taken_at: now,
+        };
+        open.insert(number, entry);
+        self.open_gauge.increment(1.0);
+        Some(state)
+    }
+
+    /// Returns the connection to replace: the oldest one that never sent a complete request, or else the oldest one that waits for its
+    /// client's next request, or else the newest one of a greedy tenant.
+    /// The first two change places while fewer than half of the slots lack a complete request.
+    fn displaceable(&self, open: &BTreeMap<u64, Open>) -> Option<u64> {
+        let oldest = |makes_way: fn(&ConnectionState) -> bool| {
+            open.iter().find(|(_, entry)| makes_way(&entry.state)).map(|(number, _)| *number)
+        };
+        let never_requested = |state: &ConnectionState| match state.phase.load(Ordering::Relaxed) {
+            phase::OPENING => true,
+            phase::BODY => state.tenant() == Tenant::NONE,
+            phase::LINK => state.received.load(Ordering::Relaxed) < LINK_OPENING_BYTES,
+            _ => false,
+        };
+        let idle = oldest(|state| state.phase.load(Ordering::Relaxed) == phase::ANSWERED);
+
+        // Browsers keep the slots full of idle connections. Clients who connect at the same time must not replace each other then.
+        if idle.is_some() && open.values().filter(|entry| never_requested(&entry.state)).count() < self.most / 2 {
+            return idle;
+        }
+        oldest(never_requested).or(idle).or_else(|| {
+            let greedy = greedy_tenant(open, |_| 1)?;
+            open.iter().rfind(|(_, entry)| entry.state.tenant().id() == greedy).map(|(number, _)| *number)
+        })
+    }
+
+    /// Frees a connection's slot. Call it before closing the socket.
+    pub(crate) fn leave(&self, number: u64) {
+        self.open().remove(&number);
+        self.open_gauge.decrement(1.0);
+    }
+
+    /// Closes connections whose clients have been inactive for too long.
+    pub(crate) fn check(&self) {
+        self.answers.report();
+        let now = Instant::now();
+        let mut open = self.open();
+        let greedy = self.answers.is_full().then(|| greedy_tenant(&open, |state| state.waiting.bytes())).flatten();
+        open.retain(|_, entry| match self.given_up(entry, now, greedy) {
+            Some(why) => {
+                self.close(entry, why);
+                false
+            }
+            None => true,
+        });
+    }
+
+    /// `greedy` is the tenant whose unread answers leave no room for those of the others.
+    fn given_up(&self, entry: &mut Open, now: Instant, greedy: Option<u64>) -> Option<Why> {
+        let state = &entry.state;
+        let (phase, received) = (state.phase.load(Ordering::Relaxed), state.received.load(Ordering::Relaxed));
+        let finished = match phase {
+            phase::OPENING => received >= self.opening_bytes,
+            phase::BODY => received != entry.received,
+            phase::ANSWERED => received == state.received_before.load(Ordering::Relaxed),
+            // The link itself checks whether the greeting arrives.
+            _ => true,
+        };
+        if finished || phase != entry.phase {
+            entry.unfinished_since = now;
+        }
+        (entry.phase, entry.received) = (phase, received);
+        if now.duration_since(entry.unfinished_since) >= self.timeouts.unfinished {
+            return Some(if received == 0 { Why::Silent } else { Why::Unfinished });
+        }
+        let sent = state.sent.load(Ordering::Relaxed);
+        if state.waiting.bytes() == 0 || sent >= entry.sent + TAKEN_BYTES {
+            (entry.sent, entry.taken_at) = (sent, now);
+        }
+        let idle = if self.answers.is_full() { self.timeouts.idle_when_full } else { self.timeouts.idle };
+        let idle = if greedy == Some(state.tenant().id()) { idle.min(self.timeouts.check_interval) } else { idle };
+        (now.duration_since(entry.taken_at) >= idle).then_some(Why::Idle)
+    }
+
+    /// Shuts down the socket, which ends the task that serves the connection.
+    fn close(&self, entry: &Open, why: Why) {
+        self.closed[why as usize].increment(1);
+        if let Err(error) = shutdown(entry.socket, Shutdown::Both) {
+            tracing::debug!(%error, ?why, "a connection ended before it was closed");
+        }
+    }
+}

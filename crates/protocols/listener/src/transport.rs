@@ -1,0 +1,141 @@
+//! Finds out from a connection's first byte whether it uses TLS, and from the first byte after that whether it is a link.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use cirrus_platform::Stream;
+use cirrus_tls::{Listener, Tls};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tonic::transport::server::Connected;
+
+use super::accept::Connection;
+use super::state::{ConnectionState, RequestInfo};
+
+/// The type of TLS's first record. Neither HTTP nor a link begins with this byte.
+const HANDSHAKE: u8 = 0x16;
+
+/// A connection whose client has begun to speak.
+pub struct Opened {
+    stream: Transport,
+    /// What the protocol records about the connection's progress.
+    pub state: Arc<ConnectionState>,
+    /// The first byte after any handshake.
+    pub(crate) first_byte: u8,
+    /// As [`Connection`] has decided.
+    is_write_vectored: bool,
+}
+
+enum Transport {
+    Plain(Connection),
+    /// With the first byte, until it is read again.
+    Tls(Box<dyn Stream>, Option<u8>, Arc<Tls>),
+}
+
+impl Opened {
+    /// Waits for the client's first byte, and answers a handshake. Until then the client counts as silent, so the wait is limited.
+    pub(crate) async fn of(
+        mut connection: Connection,
+        tls: Option<Arc<Tls>>,
+        listener: Listener,
+    ) -> io::Result<Opened> {
+        let (first_byte, state) = (connection.first_byte().await?, Arc::clone(connection.state()));
+        let is_write_vectored = connection.is_write_vectored();
+        let Some(tls) = tls.filter(|_| first_byte == HANDSHAKE) else {
+            return Ok(Opened { stream: Transport::Plain(connection), state, first_byte, is_write_vectored });
+        };
+        connection.counts_bytes = false;
+        let accepted = tls.accept(listener, connection).await;
+        let (mut stream, certified) =
+            accepted.inspect_err(|_| metrics::counter!("cirrus_handshake_failures_total").increment(1))?;
+        state.tls.get_or_init(|| certified);
+        let first_byte = stream.read_u8().await?;
+        Ok(Opened {
+            stream: Transport::Tls(Box::new(stream), Some(first_byte), tls),
+            state,
+            first_byte,
+            is_write_vectored,
+        })
+    }
+
+    fn write(
+        &mut self,
+        write: impl FnOnce(Pin<&mut dyn Stream>) -> Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        let written = ready!(write(self.stream()))?;
+        if matches!(self.stream, Transport::Tls(..)) {
+            self.state.sent(written);
+        }
+        Poll::Ready(Ok(written))
+    }
+
+    fn stream(&mut self) -> Pin<&mut dyn Stream> {
+        Pin::new(match &mut self.stream {
+            Transport::Plain(connection) => connection,
+            Transport::Tls(stream, ..) => &mut **stream,
+        })
+    }
+}
+
+/// Attaches the connection's state to each of its requests.
+impl Connected for Opened {
+    type ConnectInfo = RequestInfo;
+
+    fn connect_info(&self) -> RequestInfo {
+        RequestInfo { connection: Some(Arc::clone(&self.state)), ..RequestInfo::default() }
+    }
+}
+
+impl AsyncRead for Opened {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let Opened { stream, state, .. } = &mut *self;
+        let certified = state.tls.get().and_then(Option::as_ref);
+        match stream {
+            Transport::Plain(connection) => return Pin::new(connection).poll_read(context, buffer),
+            // After a rotation, those who have a new certificate connect again.
+            Transport::Tls(.., tls) if certified.is_some_and(|certified| !tls.still_trusts(certified)) => {
+                return Poll::Ready(Err(io::Error::other(
+                    "the authority of the client's certificate is no longer trusted",
+                )));
+            }
+            Transport::Tls(stream, first, _) => match first.take_if(|_| buffer.remaining() > 0) {
+                Some(first) => buffer.put_slice(&[first]),
+                None => ready!(Pin::new(stream).poll_read(context, buffer))?,
+            },
+        }
+        self.state.received(buffer.filled().len() - before);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Opened {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.write(|stream| stream.poll_write(context, bytes))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.write(|stream| stream.poll_write_vectored(context, parts))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.is_write_vectored
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream().poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream().poll_shutdown(context)
+    }
+}

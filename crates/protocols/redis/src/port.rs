@@ -1,0 +1,142 @@
+//! Attaches Redis's connections to the gateway.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use cirrus_gateway::{Gateway, Messages, Session, Sessions, Transport};
+use cirrus_limiter::{Limiter, Tenant};
+use cirrus_platform::Stream;
+use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::limits::Limits;
+use cirrus_proto::{Failure, v1};
+
+use crate::{Backend, Login, Service, Settings};
+
+/// The port for Redis's clients.
+#[derive(Clone)]
+pub struct Port {
+    service: Arc<Service>,
+    gateway: Arc<Gateway>,
+    sessions: Arc<Sessions>,
+    buffers: Limiter,
+}
+
+impl Port {
+    /// `buffer_bytes` limits the large requests that are arriving, and the large replies that wait, of all connections together.
+    pub fn new(gateway: &Arc<Gateway>, settings: Settings, buffer_bytes: usize) -> Port {
+        Port {
+            service: Service::new(settings),
+            gateway: gateway.clone(),
+            sessions: Sessions::new(gateway.clone(), "Redis"),
+            buffers: Limiter::with_metric("KiB of Redis buffers", buffer_bytes >> 10),
+        }
+    }
+
+    /// Empties the caches of users who are erased, until the future is dropped.
+    pub async fn forget_erased_users(self) {
+        let mut erasures = self.gateway.erasures();
+        loop {
+            erasures.changed().await;
+            self.service.forget_users(&|user| erasures.of_user(user) > 0);
+        }
+    }
+
+    /// Serves a connection until it ends.
+    pub async fn serve(&self, stream: Box<dyn Stream>, address: String, transport: &dyn Transport) {
+        crate::serve(self.service.clone(), stream, address, &Accepted(self, transport)).await;
+    }
+}
+
+struct Accepted<'a>(&'a Port, &'a dyn Transport);
+
+#[async_trait]
+impl Login for Accepted<'_> {
+    async fn log_in(&self, secret: Option<[&[u8]; 2]>) -> Result<Arc<dyn Backend>, Failure> {
+        let Accepted(Port { gateway, sessions, buffers, .. }, transport) = self;
+        Ok(Arc::new(LoggedIn {
+            session: sessions.log_in(*transport, secret).await?,
+            gateway: gateway.clone(),
+            buffers: buffers.clone(),
+        }))
+    }
+}
+
+struct LoggedIn {
+    session: Session,
+    gateway: Arc<Gateway>,
+    buffers: Limiter,
+}
+
+#[async_trait]
+impl Backend for LoggedIn {
+    fn caller(&self) -> &Caller {
+        self.session.client().caller()
+    }
+
+    fn limits(&self) -> Limits {
+        self.gateway.limits()
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.gateway.now_ms()
+    }
+
+    fn tenant(&self) -> Tenant {
+        self.session.client().tenant()
+    }
+
+    fn buffers(&self) -> &Limiter {
+        &self.buffers
+    }
+
+    fn erasures(&self) -> u32 {
+        let user = self.session.client().only_user();
+        if user.is_empty() { 0 } else { self.gateway.erasures().of_user(user) }
+    }
+
+    fn revocation(&self) -> Option<Failure> {
+        self.session.revocation()
+    }
+
+    fn may_run_script(&self, key: &[u8]) -> bool {
+        self.session.may_run_script(key)
+    }
+
+    async fn admit(&self) -> Result<(), Failure> {
+        self.session.admit().await
+    }
+
+    fn pause_owed(&self) -> Duration {
+        self.session.pause_owed()
+    }
+
+    fn measure(&self, work: &mut dyn FnMut()) {
+        self.session.measure(work);
+    }
+
+    async fn execute(
+        &self,
+        request: v1::RedisExecuteRequest,
+        may_write: bool,
+    ) -> Result<v1::RedisExecuteResponse, Failure> {
+        let attempt = |id, is_first_attempt| v1::RedisExecuteRequest {
+            request_id: Some(id),
+            is_first_attempt,
+            ..request.clone()
+        };
+        if may_write { self.session.write(attempt).await } else { self.session.read(request).await }
+    }
+
+    async fn scan(&self, request: v1::ScanRequest) -> Result<Vec<v1::KeyValuePair>, Failure> {
+        self.session.scan(request).await
+    }
+
+    async fn watch(&self, request: v1::WatchRequest) -> Result<Messages<v1::WatchResponse>, Failure> {
+        self.session.read(request).await
+    }
+
+    async fn status(&self) -> Result<v1::StatusResponse, Failure> {
+        self.session.read(v1::StatusRequest::default()).await
+    }
+}

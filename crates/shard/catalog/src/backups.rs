@@ -1,0 +1,109 @@
+//! Stores where the cluster writes backups, and which ones it has completed last: a `StoredBackups` under the key `backups`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_kv::{Transaction, View};
+use cirrus_proto::internal::v1::{self as pb, StoredBackups, Table, reply};
+use cirrus_proto::{Failure, Reason, feature_level};
+use prost::Message as _;
+
+use super::cluster::CLUSTER_KEY;
+use super::events;
+use super::reads::{Committed, Reads, decode};
+
+const BACKUPS_KEY: &[u8] = b"backups";
+/// The archive, and one URL for a single backup.
+const TARGETS_MAX: usize = 2;
+/// Maximum size of a change with its events, in bytes.
+const CHANGE_BYTES_MAX: usize = 16 * 1024;
+/// The bits of a version above these count the recoveries.
+const CHANGE_BITS: u32 = 40;
+
+fn read(catalog: &dyn Reads) -> Result<StoredBackups, Failure> {
+    decode("record of backups", catalog.get(BACKUPS_KEY)?.unwrap_or_default())
+}
+
+fn write(backups: &StoredBackups, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    transaction.write(Table::Catalog, Bytes::from_static(BACKUPS_KEY), backups.encode_to_vec().into())?;
+    Ok(())
+}
+
+/// Returns the record of backups. It is empty until the first backup begins.
+///
+/// # Errors
+/// INTERNAL if the stored data is unreadable.
+pub fn backups(view: &dyn View) -> Result<StoredBackups, Failure> {
+    read(&Committed(view))
+}
+
+/// Replaces the record, and adds the events. Fails with NOT_READY if the change is based on an earlier record.
+pub fn change_backups(command: &pb::ChangeBackups, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
+    let bytes = command.encoded_len();
+    if bytes > CHANGE_BYTES_MAX {
+        return Err(Failure::too_large(Reason::ValueTooLarge, "backups", bytes, CHANGE_BYTES_MAX));
+    }
+    let backups = command.backups.as_ref().ok_or_else(|| Failure::invalid_field("backups", "is missing"))?;
+    if backups.targets.len() > TARGETS_MAX {
+        let problem = format!("has {} URLs, the limit is {TARGETS_MAX}", backups.targets.len());
+        return Err(Failure::invalid_field("backups", problem));
+    }
+    let cluster: pb::StoredCluster =
+        decode("cluster entry", Reads::get(transaction, CLUSTER_KEY)?.unwrap_or_default())?;
+    if cluster.feature_level < feature_level::LAYOUT {
+        return Err(Failure::new(
+            Reason::ChangeRefused,
+            format!("backups need feature level {}", feature_level::LAYOUT),
+        ));
+    }
+    if backups.version != read(transaction)?.version {
+        let failure = Failure::new(Reason::NotReady, "another change to the backups came first");
+        return Err(failure.retry_after(Duration::from_millis(20)));
+    }
+    events::record(&command.events, transaction)?;
+    write(&StoredBackups { version: backups.version + 1, ..backups.clone() }, transaction)?;
+    Ok(reply::Kind::Done(pb::Done {}))
+}
+
+/// Stops writing to all URLs, since a recovered cluster uses log indexes again that they may already have.
+///
+/// The version leaps above all that the catalog may have lost. A data shard keeps its log for an archive until it sees a later version
+/// without that archive.
+pub(super) fn stop_after_recovery(recoveries: u64, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    let mut backups = read(transaction)?;
+    let stopped = std::mem::take(&mut backups.targets);
+    let texts: Vec<_> =
+        stopped.iter().map(|target| format!("the cluster no longer writes to {}", target.url)).collect();
+    events::record(&texts, transaction)?;
+    backups.version = (backups.version + 1).max(u64::from(recoveries as u16) << CHANGE_BITS);
+    write(&backups, transaction)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use cirrus_kv::{MemoryView, ShardHead};
+    use cirrus_proto::limits::Limits;
+
+    use super::*;
+
+    #[test]
+    fn a_change_needs_the_current_version_and_a_recovery_leaps_over_the_lost_ones() {
+        let (view, limits) = (MemoryView::new(), Limits::default());
+        let mut transaction = Transaction::new(&view, ShardHead::default(), &limits);
+        let cluster = pb::StoredCluster { feature_level: feature_level::LAYOUT, ..Default::default() };
+        transaction.write(Table::Catalog, Bytes::from_static(CLUSTER_KEY), cluster.encode_to_vec().into()).unwrap();
+        let change = |version, urls| {
+            let backups =
+                StoredBackups { version, targets: vec![pb::BackupTarget::default(); urls], recent: Vec::new() };
+            pb::ChangeBackups { backups: Some(backups), events: Vec::new() }
+        };
+        change_backups(&change(0, 1), &mut transaction).unwrap();
+        assert_eq!(change_backups(&change(0, 2), &mut transaction).unwrap_err().reason, Reason::NotReady);
+        assert_eq!(change_backups(&change(1, 3), &mut transaction).unwrap_err().reason, Reason::InvalidField);
+        stop_after_recovery(1, &mut transaction).unwrap();
+        let stored = read(&transaction).unwrap();
+        assert!(stored.targets.is_empty() && stored.version > u64::from(u32::MAX), "{stored:?}");
+    }
+}

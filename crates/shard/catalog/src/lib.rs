@@ -1,0 +1,48 @@
+//! The catalog: cluster-wide data in shard 0's TABLE_CATALOG, and access to this node's replica of it.
+//!
+//! | entries | file |
+//! | --- | --- |
+//! | the cluster, its nodes | `cluster` |
+//! | where the replicas should be, the settings | `layout` |
+//! | where backups go | `backups` |
+//! | past events | `events` |
+//! | libraries and their versions | `libraries`, `library_changes` |
+//! | schedules | `schedules` |
+//! | schemas of databases, SPHiveDB's settings | `schemas` |
+//! | roles, secrets, erasures | `security` |
+//!
+//! `view` waits until this node's replica is new enough; `library_cache` and `schema_cache` keep recently read entries.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
+mod backups;
+mod cluster;
+mod events;
+mod layout;
+pub mod libraries;
+mod library_cache;
+pub mod library_changes;
+mod reads;
+pub mod rollouts;
+pub mod schedules;
+mod schema_cache;
+pub mod schemas;
+mod security;
+mod terms;
+mod view;
+
+pub use backups::backups;
+pub use backups::change_backups;
+pub use cirrus_proto::CATALOG_SHARD;
+pub use cluster::{KnownNode, cluster, nodes};
+pub use cluster::{check_level_has_timers, create_cluster, register_node};
+pub use events::events;
+pub use layout::change_layout;
+pub use layout::layout;
+pub use reads::Committed;
+pub use rollouts::running_rollouts;
+pub use schedules::schedules;
+pub use schemas::{is_unchanged, offers_dbfile};
+pub use security::replace_record;
+pub use security::{Record, record};
+pub use terms::{Called, Terms};
+pub use view::{CATALOG_WAIT, CatalogHandle, Found};

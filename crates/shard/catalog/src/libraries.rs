@@ -1,0 +1,213 @@
+//! Reads the procedure libraries in shard 0's TABLE_CATALOG.
+//!
+//! | key | value |
+//! | --- | --- |
+//! | `library/` + name | `StoredLibrary`: the active version with its source, and the history |
+//! | `library-version/` + name + `/` + version, big-endian | `Library`: the version's header |
+//! | `library-source/` + name + `/` + version, big-endian | the version's source |
+//! | `deleted-library/` + name | the last version number of a library that was removed, big-endian |
+//!
+//! Invariants:
+//! - A version's header and source never change, and its number is never reused, even if it or its library is removed. Code compiled for a
+//!   name and version therefore stays valid forever.
+//! - The active version, the canary (which runs for a share of the keys), the versions that either requires, and those pinned by schedules
+//!   are always stored.
+//!
+//! `StoredLibrary` includes the source of the active version, so that most calls need to read nothing else.
+
+use bytes::Bytes;
+use cirrus_lua::{LibrarySource, Requirement};
+use cirrus_proto::internal::v1 as pb;
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::{self, LibraryActivation};
+use cirrus_proto::{Failure, Reason};
+use sha2::{Digest as _, Sha256};
+
+use super::reads::{Reads, decode};
+
+const LIBRARY_PREFIX: &[u8] = b"library/";
+pub(super) const VERSION_PREFIX: &[u8] = b"library-version/";
+pub(super) const SOURCE_PREFIX: &[u8] = b"library-source/";
+
+pub(super) fn library_key(name: &str) -> Bytes {
+    [LIBRARY_PREFIX, name.as_bytes()].concat().into()
+}
+
+pub(super) fn version_key(prefix: &[u8], name: &str, version: u64) -> Bytes {
+    [prefix, name.as_bytes(), b"/", &version.to_be_bytes()].concat().into()
+}
+
+/// Returns a library's entry, which includes the active version.
+///
+/// # Errors
+/// LIBRARY_NOT_FOUND; INTERNAL if the stored data is unreadable.
+pub fn active(reads: &dyn Reads, name: &str) -> Result<Active, Failure> {
+    let stored = reads.get(&library_key(name))?.ok_or_else(|| library_not_found(name))?;
+    Active::new(decode("library", stored)?)
+}
+
+/// Returns one version with its source.
+///
+/// # Errors
+/// LIBRARY_NOT_FOUND; INTERNAL if the stored data is unreadable.
+pub fn version(reads: &dyn Reads, name: &str, version: u64) -> Result<Versioned, Failure> {
+    if let Some(header) = reads.get(&version_key(VERSION_PREFIX, name, version))? {
+        let source = reads
+            .get(&version_key(SOURCE_PREFIX, name, version))?
+            .ok_or_else(|| Failure::internal(format!("the catalog has {name} version {version} without its source")))?;
+        return Ok(Versioned { header: decode("library version", header)?, source });
+    }
+    // A library that was stored before Cirrus kept several versions has only its own entry, which contains its only version.
+    let active = active(reads, name)?.versioned;
+    if active.header.version == version { Ok(active) } else { Err(version_not_found(name, version)) }
+}
+
+/// Returns the version that a call with this routing key runs, unless the call names a version.
+pub(crate) fn version_for(name: &str, activation: &LibraryActivation, key: &[u8]) -> u64 {
+    let LibraryActivation { active_version, canary_version, canary_percent, .. } = *activation;
+    match canary_version != 0 && share_of(name, canary_version, key) < canary_percent {
+        true => canary_version,
+        false => active_version,
+    }
+}
+
+/// Maps a key to a number from 0 to 99, which decides whether its calls run the canary. The number depends on the canary's version, so that
+/// it is not always the same keys that try a new version first. Keys with the same hash tag get the same number.
+fn share_of(name: &str, canary_version: u64, key: &[u8]) -> u32 {
+    let mut hash = Sha256::new();
+    hash.update(name.as_bytes());
+    hash.update(canary_version.to_be_bytes());
+    hash.update(routing_key(key));
+    let hash = hash.finalize();
+    u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]) % 100
+}
+
+/// Returns all libraries, sorted by name, each with its active version.
+///
+/// # Errors
+/// INTERNAL if the stored data is unreadable.
+pub fn libraries(reads: &dyn Reads) -> Result<v1::ListLibrariesResponse, Failure> {
+    let mut response = v1::ListLibrariesResponse::default();
+    for (_, value) in reads.entries(LIBRARY_PREFIX)? {
+        let active = Active::new(decode("library", value)?)?;
+        let header = active.versioned.header;
+        if let Some(limits) = active.history.limits.filter(|limits| limits.concurrency > 0 || limits.cpu_percent > 0) {
+            response.limits.insert(header.name.clone(), limits);
+        }
+        response.libraries.push(header);
+    }
+    Ok(response)
+}
+
+/// Returns every version of a library, and the history of its activations.
+///
+/// # Errors
+/// LIBRARY_NOT_FOUND; INTERNAL if the stored data is unreadable.
+pub fn versions(reads: &dyn Reads, name: &str) -> Result<v1::ListLibraryVersionsResponse, Failure> {
+    let active = active(reads, name)?;
+    let mut versions = headers(reads, name)?;
+    if versions.is_empty() {
+        versions.push(active.versioned.header);
+    }
+    let mut previous = active.history.previous;
+    previous.reverse();
+    let (activation, limits) = (Some(active.activation), active.history.limits);
+    Ok(v1::ListLibraryVersionsResponse { versions, activation, previous, limits })
+}
+
+pub(super) fn headers(reads: &dyn Reads, name: &str) -> Result<Vec<v1::Library>, Failure> {
+    let found = reads.entries(&[VERSION_PREFIX, name.as_bytes(), b"/"].concat())?.into_iter();
+    found.map(|(_, value)| decode("library version", value)).collect()
+}
+
+/// Returns the failure for a missing library.
+pub(crate) fn library_not_found(name: &str) -> Failure {
+    Failure::new(Reason::LibraryNotFound, format!("there is no library named {name:?}")).with("library", name)
+}
+
+fn version_not_found(name: &str, version: u64) -> Failure {
+    Failure::new(Reason::LibraryNotFound, format!("library {name} has no version {version}"))
+        .with("library", name)
+        .with("version", version)
+}
+
+/// A version's header and source.
+pub struct Versioned {
+    /// The version's record, without its source.
+    pub header: v1::Library,
+    /// The Lua source, as it was uploaded.
+    pub source: Bytes,
+}
+
+impl Versioned {
+    /// Converts the version to the type that a Luau runtime takes.
+    pub(crate) fn into_source(self) -> LibrarySource {
+        let requires = self.header.requires.into_iter();
+        LibrarySource {
+            name: self.header.name,
+            version: self.header.version,
+            source: self.source,
+            requires: requires
+                .map(|pin| Requirement { written: pin.written, name: pin.name, version: pin.version })
+                .collect(),
+        }
+    }
+}
+
+/// A library's entry, with defaults for fields that older versions of Cirrus did not write.
+pub struct Active {
+    /// The version that most calls run.
+    pub versioned: Versioned,
+    pub(crate) activation: LibraryActivation,
+    pub(super) history: pb::LibraryHistory,
+    /// Whether the entry was written before Cirrus kept several versions of a library. If so, the only version is stored in this entry, and
+    /// not yet under keys of its own.
+    pub(super) alone: bool,
+}
+
+impl Active {
+    /// Returns the limits on the library's calls on each node, if any were ever set.
+    pub(crate) fn limits(&self) -> Option<&v1::LibraryLimits> {
+        self.history.limits.as_ref()
+    }
+
+    pub(super) fn new(stored: pb::StoredLibrary) -> Result<Self, Failure> {
+        let header = stored.library.ok_or_else(|| Failure::internal("the catalog has a library without a header"))?;
+        let alone = stored.history.is_none();
+        let history = stored.history.unwrap_or_else(|| pb::LibraryHistory {
+            activation: Some(LibraryActivation {
+                active_version: header.version,
+                activated_at_ms: header.uploaded_at_ms,
+                ..Default::default()
+            }),
+            last_version: header.version,
+            ..Default::default()
+        });
+        let activation = history.activation.clone().unwrap_or_default();
+        Ok(Active { versioned: Versioned { header, source: stored.source }, activation, history, alone })
+    }
+}
+
+/// Returns all libraries that `library` requires, directly or indirectly: each version once, after its own requirements.
+///
+/// # Errors
+/// LIBRARY_NOT_FOUND; INTERNAL if the stored data is unreadable.
+pub(crate) fn required(reads: &dyn Reads, library: &LibrarySource) -> Result<Vec<LibrarySource>, Failure> {
+    let mut found = Vec::new();
+    collect_required(reads, library, &mut found)?;
+    Ok(found)
+}
+
+/// Adds the libraries that `library` requires, each after its own requirements. The recursion ends, since a version can only require
+/// versions that were stored earlier, so there are no cycles. The number of required libraries is limited when a library is uploaded.
+fn collect_required(reads: &dyn Reads, library: &LibrarySource, found: &mut Vec<LibrarySource>) -> Result<(), Failure> {
+    for pin in &library.requires {
+        if found.iter().any(|known| known.name == pin.name && known.version == pin.version) {
+            continue;
+        }
+        let required = version(reads, &pin.name, pin.version)?.into_source();
+        collect_required(reads, &required, found)?;
+        found.push(required);
+    }
+    Ok(())
+}

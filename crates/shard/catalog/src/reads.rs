@@ -1,0 +1,57 @@
+//! Reads TABLE_CATALOG, from a replica's state or within a transaction that changes it.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use cirrus_kv::{Transaction, View, Visit};
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::Table;
+use prost::Message;
+
+/// Access to the catalog's table: in its committed state, or within a transaction that changes it.
+pub trait Reads {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure>;
+    fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure>;
+
+    /// Returns the entries whose keys begin with a prefix. The returned keys do not include the prefix.
+    fn entries(&self, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Bytes)>, Failure> {
+        let mut end = prefix.to_vec();
+        if let Some(last) = end.last_mut() {
+            *last += 1;
+        }
+        let mut found = Vec::new();
+        self.scan(prefix, &end, &mut |key, value| {
+            found.push((key[prefix.len()..].to_vec(), Bytes::copy_from_slice(value)));
+            ControlFlow::Continue(())
+        })?;
+        Ok(found)
+    }
+}
+
+/// Reads a replica's committed state.
+pub struct Committed<'a>(pub &'a dyn View);
+
+impl Reads for Committed<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure> {
+        Ok(self.0.get(Table::Catalog, key)?)
+    }
+
+    fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure> {
+        Ok(self.0.scan(Table::Catalog, start, Some(end), visit)?)
+    }
+}
+
+impl Reads for Transaction<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure> {
+        self.read(Table::Catalog, key)
+    }
+
+    fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure> {
+        self.scan_table(Table::Catalog, start, Some(end), visit)
+    }
+}
+
+/// Decodes an entry. `what` names it in the failure.
+pub(crate) fn decode<M: Message + Default>(what: &str, bytes: Bytes) -> Result<M, Failure> {
+    M::decode(bytes).map_err(|error| Failure::internal(format!("the catalog's {what} is unreadable: {error}")))
+}

@@ -1,0 +1,47 @@
+//! The catalog's records about rights, secrets and keys. Each is replaced as a whole, by a node that has read the previous version.
+
+use bytes::Bytes;
+use cirrus_auth::sha256;
+use cirrus_kv::{Transaction, View};
+use cirrus_proto::internal::v1::{self as pb, ReplaceRecord, SecurityRecord, Table, reply};
+use cirrus_proto::{Failure, Reason};
+
+/// The type of a record.
+pub trait Record: prost::Message + Default + Clone + PartialEq {
+    /// Its name in commands.
+    const NAME: SecurityRecord;
+}
+
+impl Record for pb::StoredAccess {
+    const NAME: SecurityRecord = SecurityRecord::Access;
+}
+
+impl Record for pb::StoredSecrets {
+    const NAME: SecurityRecord = SecurityRecord::Secrets;
+}
+
+impl Record for pb::StoredEncryption {
+    const NAME: SecurityRecord = SecurityRecord::Encryption;
+}
+
+/// Returns a record, and the bytes from which it was decoded. A missing record is empty.
+///
+/// # Errors
+/// INTERNAL if the stored data is unreadable.
+pub fn record<R: Record>(view: &dyn View) -> Result<(R, Bytes), Failure> {
+    let stored = view.get(Table::Catalog, R::NAME.key())?.unwrap_or_default();
+    Ok((super::reads::decode("security record", stored.clone())?, stored))
+}
+
+/// Replaces one of the records for rights, secrets or encryption.
+pub fn replace_record(command: &ReplaceRecord, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
+    if command.record() == SecurityRecord::Unspecified {
+        return Err(Failure::invalid_field("record", "is unknown"));
+    }
+    let key = Bytes::from_static(command.record().key());
+    if sha256(&transaction.read(Table::Catalog, &key)?.unwrap_or_default()) != command.expected_sha256[..] {
+        return Err(Failure::new(Reason::ConditionFailed, "another change came first"));
+    }
+    transaction.write(Table::Catalog, key, command.value.clone())?;
+    Ok(reply::Kind::Done(pb::Done {}))
+}
