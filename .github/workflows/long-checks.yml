@@ -19,10 +19,10 @@ jobs:
           path: |
             ~/.cache/cirrus/rocksdb
             ~/.cache/cirrus/releases
-          key: ${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'CHANGELOG.md', 'scripts/build-rocksdb') }}
+          key: ${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'CHANGELOG.md', 'scripts/setup/build-rocksdb') }}
           restore-keys: ${{ runner.arch }}-
-      # For Kubernetes, Helm and the other programs of scripts/check-containers.
+      # For Kubernetes, Helm and the other programs of scripts/ci/check-containers.
       - uses: mamba-org/setup-micromamba@v2
       - run: scripts/test --all
-      - run: scripts/check-dependencies
+      - run: scripts/ci/check-dependencies
         if: ${{ !cancelled() }}

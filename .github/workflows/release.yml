@@ -21,9 +21,9 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: mamba-org/setup-micromamba@v2
-      - run: scripts/package
-      - run: cp "$(scripts/package-python)" dist
-      - run: scripts/check-containers --image dist/*.oci.tar image
+      - run: scripts/release/package
+      - run: cp "$(scripts/release/package-python)" dist
+      - run: scripts/ci/check-containers --image dist/*.oci.tar image
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.runner }}
@@ -43,7 +43,7 @@ jobs:
         with:
           path: dist
           merge-multiple: true
-      - run: scripts/packaging/complete-release "$GITHUB_REF_NAME" "${IMAGE,,}" dist >"$RUNNER_TEMP/notes.md"
+      - run: scripts/release/packaging/complete-release "$GITHUB_REF_NAME" "${IMAGE,,}" dist >"$RUNNER_TEMP/notes.md"
       - name: Push the image
         if: vars.IMAGE_REGISTRY
         env:

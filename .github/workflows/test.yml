@@ -21,6 +21,6 @@ jobs:
           path: |
             ~/.cache/cirrus/rocksdb
             ~/.cache/cirrus/releases
-          key: ${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'CHANGELOG.md', 'scripts/build-rocksdb') }}
+          key: ${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'CHANGELOG.md', 'scripts/setup/build-rocksdb') }}
           restore-keys: ${{ runner.arch }}-
       - run: .ci/run

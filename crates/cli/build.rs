@@ -1,5 +1,5 @@
 //! Compiles the commit id of the source into the program: the value of `CIRRUS_COMMIT` or, if that is not set, the commit that is checked
-//! out. Also includes the console, if `scripts/build-console` has made it.
+//! out. Also includes the console, if `scripts/setup/build-console` has made it.
 
 use std::error::Error;
 use std::path::Path;

@@ -1,6 +1,6 @@
 """The machine on which the containers run: a bridge, a name server, and ways to run programs and to wait.
 
-scripts/check-containers runs this in namespaces of its own, so importing it may change the network and /etc/resolv.conf.
+scripts/ci/check-containers runs this in namespaces of its own, so importing it may change the network and /etc/resolv.conf.
 """
 
 import itertools
@@ -78,7 +78,7 @@ def _serve_names(server):
         server.sendto(header + query[12 : end + 5] + answer, client)
 
 
-assert os.getpid() == 1, "run this with scripts/check-containers"
+assert os.getpid() == 1, "run this with scripts/ci/check-containers"
 RESOLV_CONF = new_directory() / "resolv.conf"
 RESOLV_CONF.write_text(f"nameserver {ADDRESS}\n")
 run("mount", "--bind", RESOLV_CONF, "/etc/resolv.conf")

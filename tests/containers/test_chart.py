@@ -12,7 +12,7 @@ from control_plane import ControlPlane
 from host import REPOSITORY, new_directory, run, say
 from kubelet import Kubelet
 
-CHART = REPOSITORY / "scripts/packaging/chart"
+CHART = REPOSITORY / "scripts/release/packaging/chart"
 SERVICE = "cirrus.shop.svc.cluster.local"
 VALUES = {
     "requireZones": True,

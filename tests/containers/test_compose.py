@@ -8,7 +8,7 @@ import host
 from container import CIRRUS, Container, new_volume
 from host import REPOSITORY, Network, new_directory, run, until
 
-FILE = REPOSITORY / "scripts/packaging/compose/compose.yaml"
+FILE = REPOSITORY / "scripts/release/packaging/compose/compose.yaml"
 NODES = ["cirrus-1", "cirrus-2", "cirrus-3"]
 
 

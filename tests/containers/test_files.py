@@ -6,7 +6,7 @@ import unittest
 from container import ARCHIVE
 from host import REPOSITORY, new_directory, run
 
-PACKAGING = REPOSITORY / "scripts/packaging"
+PACKAGING = REPOSITORY / "scripts/release/packaging"
 
 
 class Files(unittest.TestCase):

@@ -1,4 +1,4 @@
-"""Implements `scripts/hostile backstop`. CIRRUS_BIN must have the functions of faulty-functions.patch."""
+"""Implements `scripts/ci/hostile backstop`. CIRRUS_BIN must have the functions of faulty-functions.patch."""
 
 import argparse
 import concurrent.futures
@@ -212,7 +212,7 @@ def passes(name, case, base_port):
 
 def main():
     cases = all_cases()
-    parser = argparse.ArgumentParser(prog="scripts/hostile backstop")
+    parser = argparse.ArgumentParser(prog="scripts/ci/hostile backstop")
     parser.add_argument("cases", nargs="*", metavar="CASE", help=", ".join(cases))
     parser.add_argument("--base-port", type=int, default=21000)
     arguments = parser.parse_args()

@@ -1,4 +1,4 @@
-"""Implements scripts/hostile. Each round has a seed of its own, so that `--seed` begins with the round that failed."""
+"""Implements scripts/ci/hostile. Each round has a seed of its own, so that `--seed` begins with the round that failed."""
 
 import argparse
 import collections
@@ -176,7 +176,7 @@ def run_rounds(arguments, attacker):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="scripts/hostile")
+    parser = argparse.ArgumentParser(prog="scripts/ci/hostile")
     parser.add_argument("minutes", type=float)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--base-port", type=int, default=18000)

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Builds programs from a copy of the source code that has all planted bugs. Source this after scripts/build-environment.sh.
+# Builds programs from a copy of the source code that has all planted bugs. Source this after scripts/setup/build-environment.sh.
 
 # Writes the patched source code to the empty directory $1.
 write_planted_source() {

@@ -1,4 +1,4 @@
-// Bundles the console into dist/, which crates/cli/build.rs includes in the binary. Run it with scripts/build-console.
+// Bundles the console into dist/, which crates/cli/build.rs includes in the binary. Run it with scripts/setup/build-console.
 import { existsSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { basename, extname } from "node:path";
 import { gzipSync } from "node:zlib";
@@ -24,7 +24,7 @@ for (const { path, contents } of outputFiles) {
 }
 files.set("index.html", Buffer.from(page));
 
-// scripts/package adds these to the licences of the crates. Hidden files stay out of the binary.
+// scripts/release/package adds these to the licences of the crates. Hidden files stay out of the binary.
 const packages = new Set(Object.keys(metafile.inputs).flatMap((path) => path.match(/.*node_modules\/(?:@[^/]+\/)?[^/]+/) ?? []));
 const licences = [...packages].sort().map((folder) => {
   const { name, version, license } = JSON.parse(readFileSync(`${folder}/package.json`, "utf8"));

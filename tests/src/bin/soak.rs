@@ -1,4 +1,4 @@
-//! Implements `scripts/soak`, which runs a cluster of real processes for hours while nodes fail, and checks that nothing is lost, that all
+//! Implements `scripts/ci/soak`, which runs a cluster of real processes for hours while nodes fail, and checks that nothing is lost, that all
 //! replicas stay identical, and that memory, open files and disk space stay within bounds.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Implements `scripts/sqllogictest`, which runs folders of SQL logic tests on a cluster and on plain SQLite, and compares the answers.
+//! Implements `scripts/ci/sqllogictest`, which runs folders of SQL logic tests on a cluster and on plain SQLite, and compares the answers.
 
 use std::io;
 use std::path::PathBuf;

@@ -131,7 +131,8 @@ pub async fn finish(mut command: Command, input: &str) -> Result<Run> {
 
 /// Runs one of the scripts that build or fetch a program once, and returns the path that it prints.
 pub async fn provided_by(script: &str) -> Result<PathBuf> {
-    let output = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts").join(script)).output().await?;
-    ensure!(output.status.success(), "scripts/{script}: {}", String::from_utf8_lossy(&output.stderr));
+    let output =
+        Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/setup").join(script)).output().await?;
+    ensure!(output.status.success(), "scripts/setup/{script}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?.trim().into())
 }

@@ -1,4 +1,4 @@
-//! Redis itself, which `scripts/fetch-redis` provides.
+//! Redis itself, which `scripts/setup/fetch-redis` provides.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::process::Stdio;

@@ -54,7 +54,7 @@ const SQL: Page = Page {
     nodes: 1,
     shards: 8,
     // Needs SQLite's collection of tests.
-    untyped: &["scripts/sqllogictest"],
+    untyped: &["scripts/ci/sqllogictest"],
     varying: &[],
 };
 const TRANSACTIONS: Page = Page { name: "docs/transactions.md", nodes: 1, shards: 8, untyped: &[], varying: &[] };
@@ -120,7 +120,7 @@ const CONTAINERS: Page = Page {
     name: "docs/containers.md",
     nodes: 0,
     shards: 0,
-    // These need Docker or Kubernetes. scripts/check-containers takes the same steps without them.
+    // These need Docker or Kubernetes. scripts/ci/check-containers takes the same steps without them.
     untyped: &["docker", "export", "cirrus get", "curl", "cd", "helm", "kubectl"],
     varying: &[],
 };

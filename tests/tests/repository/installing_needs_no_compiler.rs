@@ -1,4 +1,4 @@
-//! Each package made by `scripts/package` installs a program that runs a node, stores a key, and reports its state to systemd.
+//! Each package made by `scripts/release/package` installs a program that runs a node, stores a key, and reports its state to systemd.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use cirrus_tests::wait::{PATIENCE, eventually};
 use tempfile::TempDir;
 use tokio::net::UnixDatagram;
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/package");
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/release/package");
 
 /// Runs a command that must succeed, and returns its output.
 async fn run(program: impl AsRef<std::ffi::OsStr>, arguments: &[&str]) -> Result<String> {

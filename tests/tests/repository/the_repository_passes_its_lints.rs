@@ -114,7 +114,7 @@ fn the_chart_and_the_compose_file_name_this_version() {
         ("chart/Chart.yaml", format!("\nversion: {version}\nappVersion: {version}\n")),
         ("compose/compose.yaml", format!("/cirrus:{version}}}")),
     ] {
-        let contents = std::fs::read_to_string(root().join("scripts/packaging").join(file)).unwrap();
+        let contents = std::fs::read_to_string(root().join("scripts/release/packaging").join(file)).unwrap();
         assert!(contents.contains(&text), "{file} lacks {text:?}");
     }
 }

@@ -306,7 +306,7 @@ async fn every_method_is_authenticated_authorized_charged_and_audited() {
 async fn a_build_without_the_console_tells_anybody_how_to_get_it() {
     let (node, mut page) = (Node::with_accounts(ServerConfig::default()).await, String::new());
     node.begin_http(None, "GET /", 0, "").await.read_to_string(&mut page).await.unwrap();
-    assert!(page.starts_with("HTTP/1.0 200") && page.contains("scripts/build-console"), "{page}");
+    assert!(page.starts_with("HTTP/1.0 200") && page.contains("scripts/setup/build-console"), "{page}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

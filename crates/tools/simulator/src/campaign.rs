@@ -352,14 +352,17 @@ impl Report {
         for (seed, violation) in &self.violations {
             let short: String = violation.chars().take(600).collect();
             output::line(&format!("seed {seed} FAILED: {short}"));
-            output::line(&format!("To repeat it: ./scripts/simulate {}", arguments_of(*seed, campaign.kind).join(" ")));
+            output::line(&format!(
+                "To repeat it: ./scripts/ci/simulate {}",
+                arguments_of(*seed, campaign.kind).join(" ")
+            ));
         }
         if let Some((seed, faults)) = smallest {
             let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
             let faults = faults.join(",");
             let arguments = arguments_of(seed, campaign.kind).join(" ");
             output::line(&format!(
-                "To repeat seed {seed} with fewer faults: ./scripts/simulate {arguments} --faults {faults}"
+                "To repeat seed {seed} with fewer faults: ./scripts/ci/simulate {arguments} --faults {faults}"
             ));
         } else if self.violations.is_empty() {
             output::line("No promise was broken.");

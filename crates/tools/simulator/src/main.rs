@@ -86,7 +86,7 @@ struct Arguments {
     /// Instead of random faults, cause this one in a healthy cluster, and check how long the cluster takes to get over it.
     #[arg(long, requires = "seed", conflicts_with_all = ["faults", "seconds"])]
     timing: Option<timing::Scenario>,
-    /// Instead of faults, repeat this request in a healthy cluster. `scripts/cost` counts what that takes.
+    /// Instead of faults, repeat this request in a healthy cluster. `scripts/ci/cost` counts what that takes.
     #[arg(long, hide = true, requires = "child", conflicts_with = "timing")]
     cost: Option<timing::cost::Request>,
     /// Also print the messages of the Raft library.

@@ -13,7 +13,7 @@ fn holds(scenario: &str) {
         let (trace, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         assert!(
             output.status.success(),
-            "{trace}{errors}To repeat it: ./scripts/simulate --timing {scenario} --seed {seed}"
+            "{trace}{errors}To repeat it: ./scripts/ci/simulate --timing {scenario} --seed {seed}"
         );
     }
 }

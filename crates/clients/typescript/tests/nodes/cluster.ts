@@ -12,7 +12,7 @@ import { Procedures } from "cirrus-db/v1/procedures";
 import { eventually, PATIENCE_MS } from "../eventually.js";
 import { run } from "../run.js";
 
-export const BINARY = process.env["CIRRUS_BIN"] ?? assert.fail("CIRRUS_BIN is not set: run scripts/test-typescript");
+export const BINARY = process.env["CIRRUS_BIN"] ?? assert.fail("CIRRUS_BIN is not set: run scripts/ci/test-typescript");
 
 interface TestNode {
   endpoint: string;

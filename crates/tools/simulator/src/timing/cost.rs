@@ -1,4 +1,4 @@
-//! A fixed load on three healthy nodes, for `scripts/cost`. It is exactly the same in each run, so its instructions can be counted.
+//! A fixed load on three healthy nodes, for `scripts/ci/cost`. It is exactly the same in each run, so its instructions can be counted.
 
 use anyhow::Result;
 use cirrus_proto::v1::SqlExecuteRequest;
@@ -12,7 +12,7 @@ use crate::progress::PATIENCE;
 use crate::world::Outcome;
 
 const CLIENTS: usize = 50;
-/// `scripts/cost` divides by the product of this and the number of clients.
+/// `scripts/ci/cost` divides by the product of this and the number of clients.
 const REQUESTS_EACH: usize = 40;
 const LIBRARY: &str = "function add(key) return kv.incr('{' .. key .. '}/count') end";
 
@@ -41,7 +41,7 @@ pub(crate) fn run(request: Request, seed: u64, observer: &Observer) -> Outcome {
     Outcome { violation: ended.err().map(|violation| format!("{violation:#}")), ..Outcome::default() }
 }
 
-/// `scripts/cost` counts only inside the function with this name.
+/// `scripts/ci/cost` counts only inside the function with this name.
 #[inline(never)]
 fn counted_load(cluster: &mut Cluster, client: &NodeClient, keys: &[String], request: Request) -> Result<()> {
     std::hint::black_box(load(cluster, client, keys, request, REQUESTS_EACH))

@@ -1,1 +1,0 @@
-../../../docs/monitoring/alerts.yml
